@@ -10,8 +10,6 @@ item must not grow with the number of items: tests/unit/master/test_linear_cost.
 scale linear` times a million files.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from dataclasses import replace

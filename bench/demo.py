@@ -1,7 +1,5 @@
 """Demo: store files in a new cluster, kill the leader during an upload, then read everything back and verify it."""
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """The benchmark groups, and running them on a temporary cluster."""
 
-from __future__ import annotations
-
 import datetime as dt
 import shutil
 import tempfile

@@ -23,8 +23,6 @@ Where the time goes, by py-spy and /proc:
   adds half as much.
 """
 
-from __future__ import annotations
-
 import argparse
 import datetime as dt
 import importlib.util

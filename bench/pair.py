@@ -4,8 +4,6 @@ Each side is a process that runs this checkout's benchmarks against its own `dfs
 side measures at a time, in the order A B, B A, A B and so on. Clients are remote if network namespaces are available.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import statistics

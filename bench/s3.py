@@ -46,8 +46,6 @@ Where the CPU time of dfs goes, by py-spy and /proc:
 - LIST: the leader and the gateway have equal shares, in proportion to the number of keys.
 """
 
-from __future__ import annotations
-
 import argparse
 import datetime as dt
 import os

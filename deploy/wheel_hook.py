@@ -3,8 +3,6 @@
 Type checkers and freezers such as PyInstaller look for files, and do not ask the import system.
 """
 
-from __future__ import annotations
-
 import runpy
 import tempfile
 from pathlib import Path

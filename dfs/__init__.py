@@ -3,8 +3,6 @@
 The client library is `dfs.client`.
 """
 
-from __future__ import annotations
-
 import sys
 
 from dfs.moved import MovedModules

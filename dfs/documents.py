@@ -3,8 +3,6 @@
 Their keys are stable.
 """
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Container, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeAlias

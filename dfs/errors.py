@@ -3,8 +3,6 @@
 The `code` is sent over the wire and must not change. Mappings to exit codes and the like belong to the front ends.
 """
 
-from __future__ import annotations
-
 import enum
 import errno
 import os

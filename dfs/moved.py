@@ -3,8 +3,6 @@
 The wheel has a file at each former path (deploy/wheel_hook.py). In a checkout, `MovedModules` finds these paths.
 """
 
-from __future__ import annotations
-
 import importlib
 import sys
 from importlib.machinery import ModuleSpec

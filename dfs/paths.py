@@ -12,8 +12,6 @@ Do not reword the errors of `split` and `check_name`. Masters store them in the 
 level 1 their length affects later commands, so masters of different releases could diverge.
 """
 
-from __future__ import annotations
-
 import locale
 import os
 import re
@@ -129,7 +127,7 @@ def configured_path(text: str, base: Path = Path()) -> Path:
         return path
     try:
         transcoded = _expanded(base, os.fsdecode(text.encode(locale.getencoding(), "surrogateescape")))
-    except (UnicodeEncodeError, LookupError):
+    except UnicodeEncodeError, LookupError:
         return path
     return transcoded if os.path.lexists(transcoded) else path
 

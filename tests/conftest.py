@@ -1,7 +1,5 @@
 """Settings for all tests, including a private home directory that protects the user's own configuration."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import itertools

@@ -1,7 +1,5 @@
 """Project rules that ruff and mypy cannot check. Each test reports all files that break its rule."""
 
-from __future__ import annotations
-
 import ast
 import re
 import tomllib

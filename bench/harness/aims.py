@@ -4,8 +4,6 @@ All targets apply to remote clients. A target is either an absolute rate (for 2 
 baseline from the same run. Only the ratios are meaningful on other hardware.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -8,8 +8,6 @@ With every sync of the servers delayed by strace, `fsync` of a file or a directo
 `create`, `mkdir` and `close` do not wait. A standby replaces a failed MDS; see doc/cephfs/standby.rst in Ceph.
 """
 
-from __future__ import annotations
-
 import re
 import uuid
 from pathlib import Path

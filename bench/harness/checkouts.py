@@ -1,7 +1,5 @@
 """Run the benchmarks against the `dfs` package of another checkout."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """Runs a workload in several client processes that start simultaneously."""
 
-from __future__ import annotations
-
 import multiprocessing
 import time
 from collections.abc import Callable, Iterator

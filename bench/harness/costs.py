@@ -1,7 +1,5 @@
 """Count the Raft entries and the master calls of a workload, from the masters' metrics."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from contextlib import closing

@@ -5,8 +5,6 @@ and writes it to the device of its destination. Segmentation and checksums are o
 64 KiB and large transfers cost the relay little.
 """
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import multiprocessing

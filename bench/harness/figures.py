@@ -3,8 +3,6 @@
 Quartiles are linear interpolations between the order statistics (type 7 of Hyndman and Fan, 1996).
 """
 
-from __future__ import annotations
-
 import statistics
 from pathlib import Path
 

@@ -9,8 +9,6 @@ With every sync of the servers delayed by strace, `fsync` of a file waits for `f
 `mkdir`, `close` and `fsync` of a directory sync nothing. A mount writes to all bricks, and continues with two of them.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Final

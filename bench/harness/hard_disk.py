@@ -5,8 +5,6 @@ SEEK_S, and data moves at RATE. The disk has no cache and does not reorder. The 
 kernel's readahead are real; access times are off. Needs root.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import errno

@@ -4,8 +4,6 @@ Like bench.harness.delay, a process relays the packets between TUN devices. Here
 the sender does not see the queue.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import multiprocessing

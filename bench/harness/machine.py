@@ -4,8 +4,6 @@ Four signals indicate noise: variation in the time of a fixed computation, varia
 processes while the benchmark is idle, and CPU steal time. Each threshold is about twice the value on a quiet machine.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import platform

@@ -6,8 +6,6 @@ It has its default settings, except that its processes run at normal priority, l
 strace shows no sync on any server for either call. Only MooseFS Pro has more than one master; see moosefs(7).
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Mapping
 from pathlib import Path

@@ -6,8 +6,6 @@ connected by veth pairs and a bridge. This includes the kernel's packet processi
 network. Bandwidth is unlimited unless `limit_link` is called.
 """
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os

@@ -3,8 +3,6 @@
 A peer keeps all its state in one directory. Its programs run in the foreground, as children of the benchmark.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import select

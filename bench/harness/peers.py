@@ -1,7 +1,5 @@
 """The file systems that `python -m bench mounts` compares dfs with, by name."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from bench.harness.cephfs import CephFs

@@ -1,7 +1,5 @@
 """Runs measurements in interleaved rounds, so that a slow period of the machine affects all subjects alike."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Container, Sequence
 from contextlib import AbstractContextManager

@@ -1,7 +1,5 @@
 """A minimal S3 client. It shares the CPUs with the server under test, where an SDK would be the bottleneck."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import hmac

@@ -1,7 +1,5 @@
 """Signal handling that lets an interrupted run clean up its processes and files."""
 
-from __future__ import annotations
-
 import signal
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A common interface to the dfs client library and to any directory, so that one workload runs on both."""
 
-from __future__ import annotations
-
 import io
 import os
 import subprocess

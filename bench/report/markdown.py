@@ -1,7 +1,5 @@
 """The Markdown elements of the performance page, and the comments that divide the page among its authors."""
 
-from __future__ import annotations
-
 import statistics
 import textwrap
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Renders the Mount section of the performance page and its chart from a report of `python -m bench mounts`."""
 
-from __future__ import annotations
-
 import re
 import statistics
 from collections.abc import Collection, Iterable, Sequence

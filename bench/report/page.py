@@ -8,8 +8,6 @@ on all sides, one right after the other, and warm-up rounds are discarded. The t
 `3x` baseline makes its three copies sequentially. The memory per file is resident memory.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Renders the S3 section of the performance page from a report of `python -m bench s3`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """Prints a report as a table in the terminal."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

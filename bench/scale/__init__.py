@@ -5,8 +5,6 @@ The docstrings hold the figures that only developers need. Unless one names anot
 by a factor of two. Many runs on it fail the noise check of bench.harness.machine.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -19,8 +19,6 @@ amplification because a 4 KiB write is an inline chunk in the Raft log, whose se
 memory hardly depends on the scale, because most of it is in bounded buffers.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import hashlib

@@ -10,8 +10,6 @@ and 0.46 with one chunk per file and 20 files per directory. For the last kind, 
 each chunk is inserted into two large tables and found in both again, in random order, and then changes its replica set.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import subprocess

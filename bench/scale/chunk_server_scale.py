@@ -7,8 +7,6 @@ Usage: python -m bench scale chunk_server_scale [replicas per server] [bytes per
 Result: with 50,000 replicas, a server starts in about 1.8 s, and typically uses less than 0.5% of a core when idle.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -14,8 +14,6 @@ Results on two cores: with `--only memory --chunks 200000 --servers 30`, the 50,
 is transferred four times. The published speeds are relative, because the machine failed the noise check.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import itertools

@@ -11,8 +11,6 @@ Results:
     1,000,000   0.13 ms       0.05 ms           0.2 ms   0.3 ms        4 ms              5 ms
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 import sys

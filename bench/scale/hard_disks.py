@@ -14,8 +14,6 @@ on one disk, a start takes 5.2 s. By the busy time of the busiest disk, one put 
 sides, and four concurrent puts reach 454 MiB/s against the baseline's 445 (medians of 5 rounds).
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

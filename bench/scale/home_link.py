@@ -12,8 +12,6 @@ With `--mbit 8 --size 209715200 --files 1 --interruptions 5`, a transfer takes 1
 1.40 and 1.13 through `ssh -D`.
 """
 
-from __future__ import annotations
-
 import argparse
 import filecmp
 import itertools

@@ -7,8 +7,6 @@ a watch behave like those of earlier releases. The figures are medians of the ro
 Result of 7 rounds: beside 200 mounts, the writer keeps 0.86 of its rate, or 0.40 if the mounts have no watch.
 """
 
-from __future__ import annotations
-
 import argparse
 import heapq
 import json

@@ -7,8 +7,6 @@ Costs are CPU time of the whole process, including the fake servers. `put -r` ad
 `repair` runs from the loss of one server until every chunk is fully replicated again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sys

@@ -10,8 +10,6 @@ second follows a new checkpoint. Each lasts until the cluster is healthy and has
 At the end, one client calls this cluster and an empty one in turns. Below a ratio of 1, this one is slower.
 """
 
-from __future__ import annotations
-
 import argparse
 import io
 import json

@@ -14,8 +14,6 @@ Results for 1,000 servers in 50 racks, and 100,000 chunks with three replicas ea
     The loss of a rack: 6,073 copies, complete after 14 simulated seconds      7.8 s
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

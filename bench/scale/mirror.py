@@ -10,8 +10,6 @@ Results with `--first-files 2000 --rounds 2`: a first run of 2,000 files takes 0
 of the mirror grows by 510 bytes per file and that of the source by 370, because a mirrored file records its original.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -7,8 +7,6 @@ the leader to the next acknowledged command.
     python -m bench scale raft [--parts load,reads,idle,stock,kills] [--seconds 3] [--kills 20] [--directory /tmp]
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

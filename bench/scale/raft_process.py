@@ -3,8 +3,6 @@
 Input lines: `load K SECONDS SIZE`, `reads K SECONDS`, `append TEXT`, `dump`, `status`. Output lines are JSON.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -4,8 +4,6 @@ The library runs in its fastest configuration, with its own threads, sockets and
 fsync. Input lines: `load K SECONDS SIZE`, `status`. Output lines are JSON, as in bench/scale/raft_process.py.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import sys

@@ -8,8 +8,6 @@ Results (medians of 5 starts): ready after 1.3 s in a new directory, and after 1
 seconds, the five processes have a PSS of 168 MiB and a summed RSS of 218 MiB.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

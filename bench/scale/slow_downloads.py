@@ -8,8 +8,6 @@ GET that arrives just as all downloads start waits behind them for up to 1.4 s. 
 30 ms, and the gateway peaks at 450 MiB.
 """
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import os

@@ -8,8 +8,6 @@ Result for a state checksum: the fork takes 22 ms of CPU time, and the child 6 s
 2 ms.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import multiprocessing

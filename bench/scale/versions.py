@@ -15,8 +15,6 @@ the median `stat` took 1.3, 1.1 and 1.1 times as long as before, and its 99th pe
 handle up to 50,000 entries without pauses. That is several times as fast per file, but delays other requests more.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import itertools

@@ -8,8 +8,6 @@ of 83 MiB and uses 0.15% of one core, or 1.3% beside 6,750 new files per second 
 for a put, and 430 ms for an append.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

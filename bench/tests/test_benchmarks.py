@@ -1,7 +1,5 @@
 """End-to-end smoke tests of the benchmarks, at sizes too small to say anything about speed."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Benchmark statistics, noise detection, target evaluation, the results table and the JSON format."""
 
-from __future__ import annotations
-
 from io import StringIO
 from pathlib import Path
 

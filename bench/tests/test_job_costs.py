@@ -1,7 +1,5 @@
 """The Raft entries, master calls and Python calls of the everyday jobs, with real programs on a real mount."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import contextmanager
 from dataclasses import replace

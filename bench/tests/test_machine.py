@@ -1,7 +1,5 @@
 """The ext4 top-directory flag, and the noise check of a whole benchmark."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The limits, the table and the plot of the network benchmark, and one run at a tiny size."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

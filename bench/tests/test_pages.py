@@ -1,7 +1,5 @@
 """The generated part of the performance page and its chart are computed from a saved report alone."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import asdict
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Rounds are interleaved, the warm-up is discarded, and the machine is probed before, between and after rounds."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace

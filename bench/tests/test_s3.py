@@ -1,7 +1,5 @@
 """The S3 benchmark accepts only the stored content, and only peers that are described completely."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -5,8 +5,6 @@ uses, to three files on the same disk and fdatasyncs them in parallel: the cost 
 a peer, all writers append to one file and fsync each record.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -9,8 +9,6 @@ the next measurement recently freed memory. For the same reason, each get runs t
 and each put follows three local copies that are deleted at once.
 """
 
-from __future__ import annotations
-
 import itertools
 import shutil
 from collections.abc import Callable, Iterator

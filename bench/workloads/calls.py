@@ -4,8 +4,6 @@ They run on the cluster, the local disk and a peer. Each client has its own dire
 workloads of the same round created there. The local disk is faster, so it runs for a third of the time.
 """
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import Callable, Iterator, Sequence

@@ -5,8 +5,6 @@ a mount with `RELAXED_OPTIONS` and on the peer, and later jobs use the files of 
 master calls of each job are counted. The group is skipped without root and FUSE.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

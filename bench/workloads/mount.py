@@ -4,8 +4,6 @@ The workloads do not call fsync. `close` on dfs still waits until the data is on
 The group is skipped without root and FUSE.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -4,8 +4,6 @@ Evicting the page cache leaves the caches of a mount's daemon, which differ betw
 a new mount, and read files that were stored before the first round.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager

@@ -3,8 +3,6 @@
 The first two are skipped unless fsspec, pandas and pyarrow (extra `dev`) are installed.
 """
 
-from __future__ import annotations
-
 import importlib
 import importlib.util
 import itertools

@@ -1,7 +1,5 @@
 """The upper bound for a remote read: sendfile from the page cache through a TCP socket on the clients' network."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import socket

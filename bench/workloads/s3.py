@@ -9,8 +9,6 @@ earlier after `STORED_MAX` bytes, but each client stores at least one object. GE
 repeatedly, from the page cache. The servers take turns on every row, and dirty pages are flushed before each turn.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import random

@@ -18,8 +18,6 @@ Results of 25 rounds on 2 CPUs (AMD EPYC, OpenSSL 3.0), by wall time and (in par
     Put 64 MiB    0.44 (0.43)    0.99 (0.96)   0.86 (0.83)
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -4,8 +4,6 @@ The subject `dfs` runs the command in a process that has already imported it; `d
 The synced baselines call syncfs once per copy, which is cheaper than an fsync per file.
 """
 
-from __future__ import annotations
-
 import importlib
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Collect an `Observation` from a cluster, for the pure checks of dfs.health."""
 
-from __future__ import annotations
-
 import contextlib
 import enum
 from collections.abc import Collection, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Assembles a chunk server from its components, and starts and ends their threads."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing

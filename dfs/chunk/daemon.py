@@ -1,7 +1,5 @@
 """The chunk server process: open its ports, serve until signalled, and shut down cleanly."""
 
-from __future__ import annotations
-
 import gc
 import signal
 from collections.abc import Callable, Iterator

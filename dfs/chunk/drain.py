@@ -8,8 +8,6 @@ Garbage, strays and chunks that every server has cannot go to another server, so
 deletion. A disk is drained after two consecutive passes find nothing.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

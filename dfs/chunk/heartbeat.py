@@ -6,8 +6,6 @@ One thread sends all of these messages, in order. A replica change stays queued 
 acknowledged. A full report lists the replicas after it starts, so a later heartbeat carries any concurrent change.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

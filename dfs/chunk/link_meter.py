@@ -3,8 +3,6 @@
 The leader compares the measurements of all servers (dfs.master.servers.links).
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from typing import Final

@@ -1,7 +1,5 @@
 """The masters' addresses as a chunk server knows them: from the leader's heartbeat replies, and from cluster.ini."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path

@@ -3,8 +3,6 @@
 The disk, scrub and re-replication metrics come from the last acknowledged heartbeat.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

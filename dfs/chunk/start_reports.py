@@ -4,8 +4,6 @@ The leader postpones repairs that are not urgent for as long as the progress cha
 threads.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Callable

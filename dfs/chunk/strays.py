@@ -3,8 +3,6 @@
 The leader decides which chunks are strays (dfs.master.admin.strays).
 """
 
-from __future__ import annotations
-
 import contextlib
 from bisect import bisect_right
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Admission control for chunk I/O: concurrency limits, memory budgets, stream buffers and request counters."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

@@ -1,7 +1,5 @@
 """The `config` command: show and change the user's settings."""
 
-from __future__ import annotations
-
 from dataclasses import MISSING, fields
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final

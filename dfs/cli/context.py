@@ -1,7 +1,5 @@
 """The state of one CLI invocation: global options, the user's settings and the client."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Mapping
@@ -146,7 +144,7 @@ class Cli:
             own, here = Path(self.settings.config or "").expanduser(), self.find_config()
             if is_chosen or here is None or here == SYSTEM_CONFIG or not own.is_file() or here.samefile(own):
                 return ""
-        except (DfsError, OSError):  # for example, an unreadable directory
+        except DfsError, OSError:  # for example, an unreadable directory
             return ""
         return f"using ./cluster.ini; to use your own cluster, add --config {shell_quote(str(own))}"
 

@@ -1,7 +1,5 @@
 """Exit codes and error reporting: each failure becomes one line on stderr and a documented exit code."""
 
-from __future__ import annotations
-
 import os
 import sys
 import traceback

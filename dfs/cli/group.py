@@ -3,8 +3,6 @@
 Commands are imported lazily. `dfs.cli.registry` lists them, and `dfs.cli.exit_codes` defines the exit codes.
 """
 
-from __future__ import annotations
-
 import importlib
 import os
 import re
@@ -377,7 +375,7 @@ def _fail(cli: Cli, error: BaseException) -> int:
         return exit_codes.EXIT_BROKEN_PIPE
     try:
         sys.stdout.flush()  # print pending output before the error line, not at interpreter exit
-    except (OSError, ValueError):
+    except OSError, ValueError:
         _silence_stdout()
     if cli.debug and not isinstance(error, click.Abort):
         traceback.print_exception(error)
@@ -421,7 +419,7 @@ def _silence_stdout() -> None:
         descriptor = open_file(os.devnull, os.O_WRONLY)
         os.dup2(descriptor, sys.stdout.fileno())
         os.close(descriptor)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         pass  # stdout is not a file or is already closed, so there is nothing to flush
 
 

@@ -1,7 +1,5 @@
 """The commands `completion`, `help` and `version`."""
 
-from __future__ import annotations
-
 import os
 import platform
 import shutil

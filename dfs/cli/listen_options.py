@@ -1,7 +1,5 @@
 """The options that the HTTP servers share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import wraps
 from pathlib import Path

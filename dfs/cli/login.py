@@ -1,7 +1,5 @@
 """The `login` and `logout` commands, which select the access key that later commands use."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from pathlib import Path

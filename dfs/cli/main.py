@@ -1,7 +1,5 @@
 """The entry point of `dfs`. The commands are imported only after signal handling is set up."""
 
-from __future__ import annotations
-
 import atexit
 import gc
 import signal

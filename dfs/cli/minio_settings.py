@@ -4,8 +4,6 @@ A setting is honoured or refused, unless ignoring it is harmless. Other `MINIO_*
 applications share their .env file with the server, and their own variables have the same prefix.
 """
 
-from __future__ import annotations
-
 import re
 import socket
 from collections.abc import Callable, Mapping, Sequence

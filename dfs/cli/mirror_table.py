@@ -1,7 +1,5 @@
 """The table of mirrors in `dfs status` and `dfs snapshot mirrors`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from dfs.cli.output import display, keyed_table

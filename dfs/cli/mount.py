@@ -1,7 +1,5 @@
 """The commands `mount` and `umount`, and `mount.dfs`, the helper for mount(8)."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import getopt

@@ -4,8 +4,6 @@ Patterns support `*`, `?` and `[…]` within a component. An existing file with 
 leading dot must be matched explicitly.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fnmatch
 import re
@@ -82,7 +80,7 @@ def _is_taken(cli: Cli, path: str) -> bool:
     """Return whether an entry has this name, even a dangling symbolic link."""
     try:
         cli.namespace.lstat(path)
-    except (NotFound, NotADirectory, LinkLoop):
+    except NotFound, NotADirectory, LinkLoop:
         return False
     return True
 
@@ -102,7 +100,7 @@ def _step(cli: Cli, found: Iterable[Operand], part: str) -> Iterator[Operand]:
             for entry in cli.namespace.list(operand.path):
                 if matches(entry.path) and (not entry.path.startswith(".") or part.startswith(".")):
                     yield operand.child(entry.path)
-        except (NotADirectory, NotFound):
+        except NotADirectory, NotFound:
             continue  # only directories have children
 
 
@@ -211,7 +209,7 @@ class RemotePath(click.ParamType):  # type: ignore[type-arg]
         """Return the completions of `incomplete`, or none if the cluster does not respond quickly."""
         try:
             return list(islice(self._candidates(ctx.ensure_object(Cli), incomplete), COMPLETIONS_MAX))
-        except (DfsError, OSError):
+        except DfsError, OSError:
             return []
 
     def _candidates(self, cli: Cli, incomplete: str) -> Iterator[CompletionItem]:

@@ -1,7 +1,5 @@
 """Let a command outlast a loss of the network or a sleep of the machine, and keep it interruptible meanwhile."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Messages and tables are fitted to the width of a terminal, and never changed in 
 command that is wider than the terminal gets no newline, so that it can still be copied.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re
@@ -159,7 +157,7 @@ def terminal_width(stream: TextIO) -> int | None:
     chosen = os.environ.get("COLUMNS", "")
     try:
         return (chosen.isdecimal() and int(chosen)) or os.get_terminal_size(stream.fileno()).columns or LINE_WIDTH
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return LINE_WIDTH
 
 

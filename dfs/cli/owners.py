@@ -1,7 +1,5 @@
 """Translation between the numeric user and group IDs that the cluster stores and the names on this machine."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 import click

@@ -1,7 +1,5 @@
 """The progress bar of the commands that transfer data, and the progress lines of those that wait."""
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

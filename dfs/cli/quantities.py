@@ -1,7 +1,5 @@
 """Option types for numbers with signs and units, such as `+10M`, `-3` and `64K`."""
 
-from __future__ import annotations
-
 import math
 import re
 from dataclasses import dataclass
@@ -28,7 +26,7 @@ def parse_time(text: str) -> int:
     else:
         try:
             time_ms = round(datetime.fromisoformat(text).astimezone().timestamp() * 1000)
-        except (ValueError, OverflowError, OSError):
+        except ValueError, OverflowError, OSError:
             ways = "use 2025-01-31, 2025-01-31T12:30, or @1738326600"
             raise click.BadParameter(f"{text!r} is not a valid time; {ways}") from None
     if not TIME_MS_MIN <= time_ms <= TIME_MS_MAX:

@@ -3,8 +3,6 @@
 A module is imported only when one of its commands runs.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from dfs.errors import LocalError

@@ -1,7 +1,5 @@
 """The `s3` command, which runs the S3 gateway in the foreground."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Final

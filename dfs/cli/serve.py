@@ -1,7 +1,5 @@
 """The `serve` command, which runs a cluster, the S3 gateway and the dashboard in the foreground."""
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import os

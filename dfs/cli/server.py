@@ -1,7 +1,5 @@
 """The `server` command, which runs `dfs serve` with the command line and the environment of `minio server`."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Final
@@ -86,7 +84,7 @@ def _refuse_certificates(certs_dir: str | None, config_dir: str | None) -> None:
         for name in _CERTIFICATE_FILES:
             try:
                 (directory / name).lstat()
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 continue
             except OSError as error:
                 problem = f"cannot check {directory} for a certificate ({error.strerror})"

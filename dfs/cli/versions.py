@@ -1,7 +1,5 @@
 """How commands show the earlier versions of a path, and the command that brings one back."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import cache
@@ -183,7 +181,7 @@ def _is_free(client: DfsClient, path: str) -> bool:
         client.lstat(path)
     except NotFound:
         return client.exists(paths.parent(path)) or _is_free(client, paths.parent(path))  # it may be a dangling link
-    except (NotADirectory, LinkLoop, InvalidName, AccessDenied):
+    except NotADirectory, LinkLoop, InvalidName, AccessDenied:
         return False
     return False
 

@@ -1,7 +1,5 @@
 """The `web` command, which runs the dashboard in the foreground."""
 
-from __future__ import annotations
-
 import os
 import socket
 from functools import partial

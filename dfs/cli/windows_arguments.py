@@ -4,8 +4,6 @@ The shells of Windows leave `~` to the program. Quotes that reach the program ar
 usually swallowed the following arguments.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

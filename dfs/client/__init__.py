@@ -4,8 +4,6 @@ Public names are imported lazily, so that commands that need only the settings, 
 network code.
 """
 
-from __future__ import annotations
-
 import importlib
 from typing import TYPE_CHECKING, Any
 

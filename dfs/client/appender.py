@@ -7,8 +7,6 @@ Records in the tail, the chunk that is still open for appends, are read from the
 head knows which records are committed.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import threading

@@ -1,7 +1,5 @@
 """Read a list of files into memory or to local files, batching the lookups and coalescing reads of small files."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial

@@ -1,7 +1,5 @@
 """`DfsClient`: the file system API, a thin layer over master requests and the read and write paths."""
 
-from __future__ import annotations
-
 import builtins
 import io
 import os

@@ -1,7 +1,5 @@
 """Checks for symbolic and hard links, shared by the command line and the fsspec interface."""
 
-from __future__ import annotations
-
 import contextlib
 
 from dfs.client.filesystem import DfsClient

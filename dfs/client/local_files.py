@@ -4,8 +4,6 @@ A source that changes while it is read is detected. A target appears atomically.
 converted to `LocalFileError` or a more specific `DfsError`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import errno

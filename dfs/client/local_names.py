@@ -5,8 +5,6 @@ and `report.txt`; only one of them is stored. The file system decides what twins
 looked up, and new names are tried in a temporary directory. Names that no file system confuses cost no system call.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

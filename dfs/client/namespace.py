@@ -1,7 +1,5 @@
 """The namespace methods of `DfsClient`: listings, directories, renames, hard links and the trash."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time
@@ -74,7 +72,7 @@ class NamespaceCalls(LockCalls, TreeCalls):
         """Return whether `path` exists, following symbolic links."""
         try:
             self.stat(path)
-        except (NotFound, NotADirectory, LinkLoop):
+        except NotFound, NotADirectory, LinkLoop:
             return False
         return True
 
@@ -119,7 +117,7 @@ class NamespaceCalls(LockCalls, TreeCalls):
                 for entry in page.entries:
                     full = paths.join(root.path, entry.path)
                     yield full, msgspec.structs.replace(entry, path=full)
-        except (NotFound, NotADirectory):
+        except NotFound, NotADirectory:
             if not has_begun:
                 raise
         except Unsupported:  # the master is too old for ListTree
@@ -140,7 +138,7 @@ class NamespaceCalls(LockCalls, TreeCalls):
             directory, entries = stack[-1]
             try:
                 entry = next(entries, None)
-            except (NotFound, NotADirectory):
+            except NotFound, NotADirectory:
                 if len(stack) == 1:
                     raise
                 entry = None

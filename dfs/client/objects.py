@@ -1,7 +1,5 @@
 """A directory tree as a flat store of objects with keys, for programs such as the S3 gateway."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -142,7 +140,7 @@ class ObjectTree:
         path = self.path_of(key)
         try:
             reply = self._look(m.Stat(path, stale_ms, is_itself=True), m.StatReply)
-        except (NotADirectory, LinkLoop):
+        except NotADirectory, LinkLoop:
             raise _missing(path) from None
         if not accepts(key, path, reply.status):
             raise _missing(path)
@@ -172,7 +170,7 @@ class ObjectTree:
         path = self.path_of(key)
         try:
             file = self._core.download.open(path)
-        except (NotADirectory, IsADirectory, LinkLoop, InvalidArgument):  # the last: a device or a FIFO
+        except NotADirectory, IsADirectory, LinkLoop, InvalidArgument:  # the last: a device or a FIFO
             raise _missing(path) from None
         if file.status.path != path or key.endswith("/"):
             file.close()

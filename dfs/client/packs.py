@@ -5,8 +5,6 @@ pack as one chunk and commits its files in one request. Each file appears atomic
 packed in input order, because neighboring files tend to be read and deleted together.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import time

@@ -1,7 +1,5 @@
 """Run the parts of a transfer on a thread pool, with ordered results, cancellation and progress reporting."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 from collections import deque

@@ -3,8 +3,6 @@
 This module does no I/O. Time and random numbers are passed as arguments.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace

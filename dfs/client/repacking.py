@@ -1,7 +1,5 @@
 """Ask the leader's compactor (dfs.master.compaction) to compact a file or repack a tree, and wait for its report."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from dataclasses import dataclass

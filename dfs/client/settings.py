@@ -4,8 +4,6 @@ Unknown keys are preserved. The file has mode 0600 and is replaced atomically; i
 later one wins.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable, Mapping

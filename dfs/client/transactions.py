@@ -1,7 +1,5 @@
 """Atomic commit of several files."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from os import PathLike
 from typing import Any, BinaryIO

@@ -5,8 +5,6 @@ discarded when that is cheaper than another request. If such a request still fai
 left to an ordinary `get`.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager

@@ -5,8 +5,6 @@ chunk. Each chunk stays in memory until all of its servers have it on disk, beca
 program pauses, the writer switches to sending only complete chunks, so that no server is kept waiting.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import threading

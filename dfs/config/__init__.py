@@ -8,8 +8,6 @@ The format is INI because the keys are flat and people edit the file by hand; YA
 and quoting pitfalls. There are no variables and no environment overrides, so the file alone defines the cluster.
 """
 
-from __future__ import annotations
-
 import codecs
 import queue
 import re

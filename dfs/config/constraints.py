@@ -1,7 +1,5 @@
 """The constraints between settings, and the warnings about risky ones."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterator
 from itertools import combinations
 from typing import Final, NoReturn

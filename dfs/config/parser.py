@@ -1,7 +1,5 @@
 """Parses the text of cluster.ini: its sections, addresses and paths. Every error names the file, section and key."""
 
-from __future__ import annotations
-
 import configparser
 import os.path
 import re

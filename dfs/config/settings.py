@@ -1,7 +1,5 @@
 """The settings of a cluster and of its nodes, with their defaults and units."""
 
-from __future__ import annotations
-
 import errno
 from dataclasses import dataclass
 from pathlib import Path

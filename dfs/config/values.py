@@ -1,7 +1,5 @@
 """The keys of `[cluster]`, and the syntax and limits of their values: names, counts, sizes, durations and rates."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final

@@ -1,7 +1,5 @@
 """The three programs of the driver, which the Helm chart starts as `python -m dfs.csi ROLE`."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Validates the fields of CSI requests, and derives IDs from names. No I/O."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Collection, Iterable

@@ -1,7 +1,5 @@
 """Bind mounts of a staged volume. They need root, and send no request to the volume's daemon."""
 
-from __future__ import annotations
-
 import tempfile
 from pathlib import Path
 from typing import Final

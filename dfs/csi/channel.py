@@ -4,8 +4,6 @@ Each carries the descriptors of the volume's mount if its sender has them, so wh
 back. The two sides can be of different releases, so fields may only be added, with defaults.
 """
 
-from __future__ import annotations
-
 import socket
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """The CSI controller service. It keeps no state, and is the only part of the driver that has the cluster secret."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial

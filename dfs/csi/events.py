@@ -4,8 +4,6 @@ The file `posted-ID` in the volume's home directory has how many bytes of a repo
 and its first line, so a report that is removed and written again is posted from its start.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import threading

@@ -1,7 +1,5 @@
 """Lets one call at a time work on a volume, a snapshot or a path."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ If the service stays away, the keeper runs a standby until it is back. That also
 waits in the kernel for a successor's reply, and which would otherwise keep the service's container from restarting.
 """
 
-from __future__ import annotations
-
 import subprocess
 import threading
 import time

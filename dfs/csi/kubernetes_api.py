@@ -1,7 +1,5 @@
 """Requests to the Kubernetes API, with the service account of this pod."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

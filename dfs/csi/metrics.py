@@ -1,7 +1,5 @@
 """The metrics of the node plugin."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -11,8 +11,6 @@ kernels before 6.9 cannot do. One pod per mount would need the right to create p
 them.
 """
 
-from __future__ import annotations
-
 import fcntl
 import gc
 import os

@@ -4,8 +4,6 @@ A staged volume has one mount, which the mount service makes. Publishing is a bi
 mount, which could block: they consult the mount table instead.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import time

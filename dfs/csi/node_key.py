@@ -4,8 +4,6 @@ The nodes mount that Secret. The kubelet passes a CSI secret only when it stages
 running mounts.
 """
 
-from __future__ import annotations
-
 import base64
 from typing import Final
 

@@ -4,8 +4,6 @@ The kubelet stages a `volumeHandle` once on a node, even if several PersistentVo
 pod of a copied PersistentVolume would get the directory, the key and the options of the original.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from pathlib import Path

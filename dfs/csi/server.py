@@ -1,7 +1,5 @@
 """The gRPC server of the controller and of the node plugin: the identity service, status codes and the stop."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections.abc import Callable, Iterator, Mapping

@@ -4,8 +4,6 @@ The classes are built from this table, so there is no generated code. On the wir
 is a repeated pair, and a nested or `oneof` declaration is an ordinary field. Undeclared fields are ignored.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import Any, Final
 

@@ -14,8 +14,6 @@ The mount service writes those files, and the node plugin these:
 A new mount service takes over from an older release, so these names and fields only grow.
 """
 
-from __future__ import annotations
-
 import fcntl
 import glob
 import hashlib
@@ -56,7 +54,7 @@ def try_lock(fd: int) -> bool:
     """Take an exclusive lock that ends with this process, whatever its children do."""
     try:
         fcntl.lockf(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except (BlockingIOError, PermissionError):
+    except BlockingIOError, PermissionError:
         return False
     return True
 

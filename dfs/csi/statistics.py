@@ -4,8 +4,6 @@ A child process asks the mount. A call on a hard mount can wait without limit, a
 would keep the node plugin from exiting.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

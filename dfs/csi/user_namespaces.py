@@ -4,8 +4,6 @@ NodePublishVolume cannot refuse such a pod. The request does not mention `hostUs
 user namespace only when it creates the sandbox, after it has mounted the volumes.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

@@ -7,8 +7,6 @@ A volume exists if `ROOT/ID/data` does. That directory has the quota. Pods canno
 - extended attributes with what the volume was created from, and with its *ratio*, the capacity per file or directory.
 """
 
-from __future__ import annotations
-
 import secrets
 import stat
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ A pickled file system contains the connection options. They include the path of 
 secret.
 """
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 from typing import NamedTuple

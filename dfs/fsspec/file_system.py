@@ -3,8 +3,6 @@
 Listings are never cached. Operations on many files follow fsspec's naming rules (see `planning`) and run in batches.
 """
 
-from __future__ import annotations
-
 import contextlib
 import glob
 import os

@@ -4,8 +4,6 @@ A written file is committed only if it is closed without an error. This also hol
 and for the context managers of fsspec and pandas, which close the file normally even if their `with` block raised.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import sys

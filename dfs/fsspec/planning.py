@@ -5,8 +5,6 @@ exactly, these functions run fsspec's own methods against a stub file system tha
 transfers the files in batches.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable

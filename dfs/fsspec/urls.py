@@ -1,7 +1,5 @@
 """Conversion of `dfs://` URLs to paths, and warnings about URLs and storage options that are probably mistakes."""
 
-from __future__ import annotations
-
 import difflib
 import logging
 import posixpath

@@ -3,8 +3,6 @@
 Scripts and alert rules depend on the codes. Add new ones, but never rename one or change its meaning.
 """
 
-from __future__ import annotations
-
 import enum
 
 

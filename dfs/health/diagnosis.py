@@ -1,7 +1,5 @@
 """Run all checks on an observation, and derive the verdict from the findings."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """The JSON document of `dfs status` and its parts, which the dashboard and other commands share. Keys are stable."""
 
-from __future__ import annotations
-
 from msgspec.structs import asdict
 
 from dfs.documents import Json, fields, mirror_json, space_figures_for_key, usage_json, withheld

@@ -1,7 +1,5 @@
 """The result of one health check."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from dfs.health.codes import Code, Effect, Level

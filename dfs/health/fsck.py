@@ -1,7 +1,5 @@
 """Classify chunks as missing, damaged, corrupt, under-replicated or misplaced, and total the results. No I/O."""
 
-from __future__ import annotations
-
 import enum
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping, Sequence

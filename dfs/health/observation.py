@@ -1,7 +1,5 @@
 """Everything that the health checks know about a running cluster. dfs.admin.health_collector gathers it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 

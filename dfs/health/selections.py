@@ -4,8 +4,6 @@
 docs/reference/messages.md marks the codes that the masters export as metrics.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from dfs.health.codes import Code

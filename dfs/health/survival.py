@@ -3,8 +3,6 @@
 dfs.rules.protection measures them.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """What a gateway tells the masters' audit log: the HTTP client behind each change, and the requests that it denies."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import Counter

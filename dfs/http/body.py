@@ -1,7 +1,5 @@
 """A request body, which the event loop receives and the handler's thread consumes."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque
@@ -74,7 +72,7 @@ class RequestBody:
             try:
                 self._pieces.extend((ahead or self._request_batch()).result())
                 self._ahead = self._request_batch() if self._has_more else None
-            except (CancelledError, RuntimeError):  # the event loop is stopping or closed, and a batch may be missing
+            except CancelledError, RuntimeError:  # the event loop is stopping or closed, and a batch may be missing
                 self._is_complete, self._is_abandoned = False, True
         if self._pieces:
             return self._pieces.popleft()

@@ -1,7 +1,5 @@
 """The ASGI application, which runs a blocking `Application` in threads, because the client library blocks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from functools import partial

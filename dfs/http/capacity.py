@@ -4,8 +4,6 @@ A request takes a slot of the worker and one of its share. If its response has t
 for a place among the slow responses. From then on it reads its content in separate threads, so it delays no request.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Hashable
 from concurrent.futures import ThreadPoolExecutor

@@ -4,8 +4,6 @@ Only the supervisor reads the files. It passes each valid pair to the workers, s
 certificate, and a worker can be restarted while the files are broken.
 """
 
-from __future__ import annotations
-
 import os
 import ssl
 import sys

@@ -8,8 +8,6 @@ is not used, because it cannot refuse to wait for a disk that hangs. Smaller pie
 each piece is a request to a chunk server.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable, Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The limits of the HTTP server, and the connection protocol that enforces those which uvicorn lacks."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

@@ -1,7 +1,5 @@
 """The request and response objects of HTTP handlers."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import time

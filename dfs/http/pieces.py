@@ -1,7 +1,5 @@
 """A response body that is read in pieces, and the size of piece that suits its client."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, Self
 

@@ -5,8 +5,6 @@ adds trailers to the headers, writes a 400 response into the middle of an earlie
 pipelined requests, and closes a socket that has unread input, which resets the connection and destroys the response.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

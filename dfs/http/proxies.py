@@ -1,7 +1,5 @@
 """The address of a client that may be behind reverse proxies."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from typing import TypeAlias

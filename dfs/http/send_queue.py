@@ -5,8 +5,6 @@ which stalls all connections of the machine. A fast client needs the long queue,
 next piece is read.
 """
 
-from __future__ import annotations
-
 import socket
 import sys
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Sends one response, and frees the slots and the memory of its request while it waits for a slow client."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Generator

@@ -1,7 +1,5 @@
 """The listening socket, and the worker processes that serve it."""
 
-from __future__ import annotations
-
 import gc
 import ipaddress
 import logging
@@ -198,7 +196,7 @@ class _Worker:
     def wait_until_ready(self) -> None:
         try:
             error = self.pipe.recv()
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             error = InternalError("a worker process died while starting; see the log above")
         if error is not None:
             raise error

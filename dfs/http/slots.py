@@ -1,7 +1,5 @@
 """Limits on the requests in progress, with bounded queues in which a request waits without a thread."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import Counter, deque

@@ -4,8 +4,6 @@ To add a request handler, a background task or an observer, return it from the `
 class also needs an entry in `Master.components`.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from functools import partial

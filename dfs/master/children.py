@@ -5,8 +5,6 @@ the master may not import. Either child is killed when its block ends or the lea
 master dies.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -51,7 +49,7 @@ class Child:
         try:
             writer.write(HEAD.pack(DATA, len(data)) + data)
             await writer.drain()
-        except (OSError, RuntimeError):  # uvloop raises RuntimeError on a closed transport
+        except OSError, RuntimeError:  # uvloop raises RuntimeError on a closed transport
             raise self._lost() from None
 
     async def receive(self) -> bytes | None:
@@ -60,7 +58,7 @@ class Child:
         try:
             kind, size = HEAD.unpack(await reader.readexactly(HEAD.size))
             data = await reader.readexactly(size)
-        except (OSError, asyncio.IncompleteReadError):
+        except OSError, asyncio.IncompleteReadError:
             raise self._lost() from None
         if self.is_deposed:
             raise self._lost()

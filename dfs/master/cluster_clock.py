@@ -4,8 +4,6 @@ Masters poll each other's clocks. Chunk servers send their time in heartbeats an
 replies. Offsets are stored relative to a monotonic clock that keeps running during suspend (`boot_s`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Iterable

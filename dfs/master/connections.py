@@ -1,7 +1,5 @@
 """Short-lived connections from a master to another node."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator
 

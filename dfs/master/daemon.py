@@ -1,7 +1,5 @@
 """The master process: open its Raft log and its ports, serve until signalled, and shut down cleanly."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

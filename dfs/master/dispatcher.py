@@ -5,8 +5,6 @@ read without awaiting (dfs.master.proposals). A read that allows staleness is se
 enough. A mutation message is itself the log command, and its result is stored in the replicated state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, Final, TypeVar

@@ -1,7 +1,5 @@
 """Post-processes the reply to a request, without a task if its handler needed none."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import TypeAlias
 

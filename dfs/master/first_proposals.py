@@ -3,8 +3,6 @@
 See dfs.master.state.cluster.lineage for the reason for the skip.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from typing import Any

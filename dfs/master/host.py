@@ -1,7 +1,5 @@
 """What a master needs from its machine besides the log and the clock. The cluster simulation supplies its own."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import AbstractAsyncContextManager
 from typing import NamedTuple, TypeAlias

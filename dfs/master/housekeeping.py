@@ -1,7 +1,5 @@
 """The leader's tasks that keep the replicated options current and expire trash, sessions and locks."""
 
-from __future__ import annotations
-
 from dfs.config import ClusterConfig
 from dfs.master.component import Component
 from dfs.master.leadership import Leadership

@@ -1,7 +1,5 @@
 """Requests from a master to the leader, which may be the same master."""
 
-from __future__ import annotations
-
 from dfs.master.connections import Connections
 from dfs.master.leadership import Leadership
 from dfs.net.messages import Message

@@ -1,7 +1,5 @@
 """Leader-only operations: proposals, read barriers and leadership transfer, and the redirects that followers return."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """A master's runtime counters. They do not need the metrics library, which is loaded only for a metrics port."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Final

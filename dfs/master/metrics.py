@@ -4,8 +4,6 @@ Every master exports the metrics of the replicated state. Only the leader receiv
 metrics about chunk servers; on other masters these are absent rather than 0.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence

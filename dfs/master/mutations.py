@@ -1,7 +1,5 @@
 """Turns a client's mutation into the command for the log, and proposes it."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable
 
 from dfs.errors import InvalidArgument

@@ -1,7 +1,5 @@
 """Passes the events of the replicated state and of the log to the components that observe them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from dfs.master.component import Component

@@ -5,8 +5,6 @@ asyncio task or a timer: the log enforces the deadlines, and one confirmation se
 started.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time
@@ -257,7 +255,7 @@ class ReadIndexQueue:
         def take(header: bytes, wait_s: float, answer: Callable[[Message], None], caller: Caller) -> bool:
             try:
                 message: Any = decode(header)
-            except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError):
+            except msgspec.MsgspecError, RecursionError, UnicodeDecodeError:
                 return False
             if not (caller.is_node and is_eligible(message)):
                 return False

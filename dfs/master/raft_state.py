@@ -23,8 +23,6 @@ A checkpoint is loaded incrementally while the current state stays in use, and i
 state is also freed incrementally: freeing a million files in one step would take as long as an election timeout.
 """
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
@@ -147,7 +145,7 @@ class MasterState:
                 self._report_changes(b"", b"")
         except errors.DfsError as error:
             return m.ErrorReply.of(error)
-        except (MemoryError, RecursionError):
+        except MemoryError, RecursionError:
             raise
         except Exception as error:  # noqa: BLE001 - otherwise the same entry would crash every restart
             # A bug in a handler hits all masters identically, so they can all continue with the next entry.

@@ -1,7 +1,5 @@
 """Whether a master is ready, which means that the cluster can rely on it while another master restarts."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """Requests that a command leaves in the data directory of a stopped master, which reads them after it starts."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

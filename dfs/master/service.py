@@ -1,7 +1,5 @@
 """The master's RPC service: it passes each request through access control, if that applies, to the dispatcher."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Mapping
 
 from dfs.errors import DfsError

@@ -1,7 +1,5 @@
 """Runs the background tasks of a master's components."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine, Sequence
 from typing import Any

@@ -4,8 +4,6 @@ Access keys also wait until the state is confirmed, because a lost state may hav
 lost their whole state answer no lookup, which would report files as missing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """One attempt to pull one snapshot: begin, apply the plan, check the result, and finish."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """Drafts: files that take several batches grow in the staging directory, where a later pull can continue them."""
 
-from __future__ import annotations
-
 import stat
 from collections import defaultdict
 from collections.abc import Container, Iterator

@@ -1,7 +1,5 @@
 """`promote`: end a mirror, so that its directory can take the place of the source."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from dfs.client import DfsClient

@@ -1,7 +1,5 @@
 """The mistakes that a pull refuses before it changes anything."""
 
-from __future__ import annotations
-
 from dfs import errors
 from dfs.client import DfsClient
 from dfs.mirror.site import Site

@@ -4,8 +4,6 @@ A snapshot's ID is a hash of its name, time, root inode and totals. Retention pe
 pull count. Snapshots that no pull has finished, such as `local-changes-*` and `lost-at-source-*`, never expire.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from itertools import chain, count, pairwise

@@ -1,7 +1,5 @@
 """Turn the steps of a plan into changes of bounded size, each with the ranges of the source that it needs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain, groupby

@@ -5,8 +5,6 @@ snapshot. The snapshot keeps any earlier version of it, and can be used for a fa
 old and the new files of a pull.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from itertools import accumulate
 from typing import Final

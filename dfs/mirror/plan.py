@@ -5,8 +5,6 @@ examined. Without a common snapshot the base is empty. One algorithm thus serves
 and the reversal of local changes. Rename detection only saves work: any base directory gives a correct result.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import defaultdict
 from collections.abc import Collection, Container, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """`pull`: check the mirror, choose the snapshots, repeat attempts that were overtaken, verify, and apply retention."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass

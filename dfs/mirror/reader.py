@@ -1,7 +1,5 @@
 """Read files of the source within the bandwidth limit, and count the bytes."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence

@@ -6,8 +6,6 @@ The digests are SHA-256, one per 64 KiB block. A CRC would be no proof of equali
 file.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing

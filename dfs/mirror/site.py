@@ -1,7 +1,5 @@
 """A directory in one of the two clusters, and the queries about its snapshots."""
 
-from __future__ import annotations
-
 from functools import cached_property
 
 from dfs import paths
@@ -45,7 +43,7 @@ class Site:
         """Return the status of an entry of a snapshot, or None if the path leads nowhere."""
         try:
             return self.core.entry(paths.join(self.path(snapshot), relative))
-        except (NotFound, NotADirectory, LinkLoop, AccessDenied, InvalidName):
+        except NotFound, NotADirectory, LinkLoop, AccessDenied, InvalidName:
             return None
 
     def history(self) -> History:

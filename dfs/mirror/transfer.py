@@ -3,8 +3,6 @@
 The data of a batch becomes one chunk.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass

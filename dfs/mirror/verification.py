@@ -5,8 +5,6 @@ chunk that is known to be damaged. A repair gives the damaged files new content 
 them. Earlier snapshots are not repaired. Files that were moved into a mirror are checked only by `--verify`.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from itertools import groupby

@@ -8,8 +8,6 @@ A pull copies the histories as files. Applying the versioning rule at the target
 two snapshots, and assign other IDs.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress

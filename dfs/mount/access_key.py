@@ -1,7 +1,5 @@
 """Mounts with an access key: the required rights, the mapping of owners, and the key across daemon restarts."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """The life cycle of a mount daemon, from mounting to the last commit after the unmount."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import gc

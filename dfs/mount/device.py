@@ -3,8 +3,6 @@
 Root makes the system calls directly. Other users need the setuid program `fusermount3` (package fuse3).
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import errno

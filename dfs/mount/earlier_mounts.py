@@ -1,7 +1,5 @@
 """What `dfs mount` and `dfs umount` do about the saved changes of earlier mounts, which dfs.mount.unsent sends."""
 
-from __future__ import annotations
-
 import subprocess
 import time
 from collections.abc import Iterator

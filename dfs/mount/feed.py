@@ -5,8 +5,6 @@ This lets the kernel cache them for long. While the feed is down, everything exp
 One thread polls. A second one adds newly cached inodes to the leader's watch, which also applies to the running poll.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

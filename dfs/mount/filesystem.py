@@ -1,7 +1,5 @@
 """A mounted directory of the cluster: assembles the handlers for all FUSE requests."""
 
-from __future__ import annotations
-
 import os
 import struct
 from collections.abc import Callable

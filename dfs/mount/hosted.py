@@ -7,8 +7,6 @@ which it was copied is gone, as after a reboot. No change is therefore applied b
 The functions that return an exit status run in a process of their own, with the supervisor's signals blocked.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 from collections.abc import Callable

@@ -13,8 +13,6 @@ nothing, and only for these callers:
 No signal reaches a process that waits in the kernel, for the page cache or behind another process's request.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from contextlib import suppress
@@ -49,7 +47,7 @@ def is_exiting(thread: int) -> bool:
         status = proc_status(thread)
         unhandled = _pending(status) - _signals(status["SigCgt"]) - _signals(status["SigIgn"])
         return bool(flags & EXITING or unhandled & _FATAL)
-    except (OSError, ValueError, IndexError, KeyError):
+    except OSError, ValueError, IndexError, KeyError:
         return thread > 0
 
 

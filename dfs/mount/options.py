@@ -1,7 +1,5 @@
 """Parse mount options and sources, from the command line and from /etc/fstab. No I/O."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, replace

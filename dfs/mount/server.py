@@ -6,8 +6,6 @@ that is killed while it waits gets its reply immediately; its operation may stil
 rules for other signals.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import os

@@ -1,7 +1,5 @@
 """Helpers for `FileStatus`: revisions, open tails, times and the attributes that the kernel sees. No I/O."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from operator import attrgetter

@@ -14,8 +14,6 @@ A sender of saved changes holds the directory's lock, so no pod starts between i
 mount only checks before each retry. Neither is fenced, and a commit that was already sent is not recalled.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress

@@ -4,8 +4,6 @@ The supervisor does nothing else, so it is unlikely to crash. It has no threads,
 upgrade it executes the installed version of dfs, keeping its PID and its descriptors.
 """
 
-from __future__ import annotations
-
 import errno
 import mmap
 import os

@@ -1,7 +1,5 @@
 """What a mount daemon serves, and the text in which it hands that to a later one."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict
 from pathlib import Path

@@ -8,8 +8,6 @@ Nothing is sent while the saved directory is read-only, because the attempt coul
 several mounts are sent in no particular order. They stay saved if their key is revoked or their cluster is gone.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import os

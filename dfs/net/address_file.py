@@ -1,7 +1,5 @@
 """The file in which a client or a chunk server remembers the masters' addresses after the membership has changed."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
@@ -26,7 +24,7 @@ def load_addresses(path: Path) -> tuple[str, ...]:
     try:
         with path.open("rb") as file:
             return valid_addresses(msgspec.json.decode(file.read(FILE_SIZE_MAX), type=_Content).masters)
-    except (OSError, msgspec.MsgspecError, ValueError, RecursionError):
+    except OSError, msgspec.MsgspecError, ValueError, RecursionError:
         return ()
 
 

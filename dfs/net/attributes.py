@@ -6,8 +6,6 @@ or xattrs are interned, so a file costs only a reference. Snapshots, file copies
 The masters apply these rules to every change. A write-back mount applies them too, to know the result in advance.
 """
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Iterable
 from functools import lru_cache

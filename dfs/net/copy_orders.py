@@ -1,7 +1,5 @@
 """What the leader and its compaction worker exchange, as msgpack on their private socket."""
 
-from __future__ import annotations
-
 import msgspec
 
 from dfs.net.messages import ErrorReply

@@ -1,7 +1,5 @@
 """The rule for which directories of an object tree are keys (dfs.net.messages.objects)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

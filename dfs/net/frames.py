@@ -10,8 +10,6 @@ The CRCs exist because the TCP checksum misses some errors, and a flipped bit in
 data that never comes.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import TypeVar
 

@@ -1,7 +1,5 @@
 """The HTTP health checks that every daemon answers, for load balancers and container runtimes."""
 
-from __future__ import annotations
-
 from http import HTTPStatus
 from typing import Final
 

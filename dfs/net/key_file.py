@@ -5,8 +5,6 @@ authentication failure. The other values may be edited. No error message quotes 
 a damaged file may contain the secret.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re
@@ -80,7 +78,7 @@ class KeyFile:
                 raise _damaged(source, f"`{name}` is missing")
             try:
                 return convert(text)
-            except (ValueError, OverflowError, DfsError):
+            except ValueError, OverflowError, DfsError:
                 raise _damaged(source, f"`{name}` must be {wanted}") from None
 
         if (found := get("format", _number(GENERATION_MAX), "a number")) != FORMAT:

@@ -1,7 +1,5 @@
 """How many current files of a versioned directory have no lock, or one that is about to end. Pure."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from dfs.net.stamps import VersionLock

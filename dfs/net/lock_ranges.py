@@ -1,7 +1,5 @@
 """The rules for the byte-range locks of one file, shared by the masters and by a mount that has a delegation."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from hashlib import blake2b
 from typing import Final, NamedTuple

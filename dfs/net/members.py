@@ -1,7 +1,5 @@
 """The masters of a cluster whose membership has changed, so that cluster.ini may be outdated."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path

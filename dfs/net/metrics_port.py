@@ -12,8 +12,6 @@ The port is separate so that a monitoring system needs no cluster secret. The HT
 used, because it limits neither connections, request sizes nor durations.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

@@ -4,8 +4,6 @@ Sizes are in bytes. A name ending in `_s`, `_ms`, `_us` or `_ns` gives the unit 
 Unix epoch.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import Final
 

@@ -5,8 +5,6 @@ out, the path drops large packets in one direction or both, typically because of
 release ignores the padding, so only the path towards it is tested.
 """
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass
 from typing import Final

@@ -4,8 +4,6 @@ With a name server down, a lookup takes 5 s or more, which exceeds the connect t
 the background after its caller times out, and the next caller finds the result in the cache.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import math
 import socket
@@ -74,7 +72,7 @@ class Resolver:
             return known
         try:
             return self._in_order(host, asked.result(min(wait_s, REFRESH_WAIT_S) if known else wait_s))
-        except (OSError, UnicodeError):
+        except OSError, UnicodeError:
             if known:
                 return known
             raise
@@ -89,7 +87,7 @@ class Resolver:
         try:
             async with asyncio.timeout(min(wait_s, REFRESH_WAIT_S) if known else wait_s):
                 return self._in_order(host, await asyncio.wrap_future(asked))
-        except (OSError, UnicodeError):
+        except OSError, UnicodeError:
             if known:
                 return known
             raise

@@ -4,8 +4,6 @@ After a reboot, a daemon may start before the network. `LateAddresses` checks wh
 `ListenAddress` whether a host name later moves to another address of this machine.
 """
 
-from __future__ import annotations
-
 import errno
 import ipaddress
 import socket
@@ -275,7 +273,7 @@ class ListenAddress:
             return False
         try:
             found = NAMES.resolve(self._host, NAME_WAIT_S)
-        except (OSError, UnicodeError):
+        except OSError, UnicodeError:
             return False
         if any(resolved.host == self._bound.host for resolved in found):
             self._is_rotating = self._is_rotating or self._absent_count > 0
@@ -346,6 +344,6 @@ def loopback_address_of(host: str) -> str:
         return ""
     try:
         found = NAMES.resolve(host, NAME_WAIT_S)[0].host
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return ""
     return found if ipaddress.ip_address(found).is_loopback else ""

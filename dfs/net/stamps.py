@@ -8,8 +8,6 @@ same one again. An old version can be read only if its path is 37 bytes and 3 co
 otherwise it must first be made current.
 """
 
-from __future__ import annotations
-
 import enum
 import re
 import struct
@@ -103,7 +101,7 @@ def stored_stamp(xattrs: Iterable[tuple[str, bytes]]) -> Stamp | None:
         if name == STAMP_XATTR:
             try:
                 stamp = _decoded(value)
-            except (struct.error, ValueError):
+            except struct.error, ValueError:
                 return None
             return stamp if stamp.time_us // 1000 <= TIME_MS_MAX else None
     return None

@@ -9,8 +9,6 @@ The delay always applies after an entry that itself took at least `BATCH_WAIT_S`
 exponentially whenever it times out, since the clients are evidently doing other work between requests.
 """
 
-from __future__ import annotations
-
 BATCH_WAIT_S = 0.001
 BACKOFF_MAX = 63  # backoff limit: the number of delays skipped between two attempts
 

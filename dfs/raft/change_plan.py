@@ -12,8 +12,6 @@ Joint consensus would need two sets of voters wherever pysyncobj counts. The lib
 unused, because it allows any number at once and forgets them on restart.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final, Literal

@@ -1,7 +1,5 @@
 """Computes the checksum of the state in a forked child, so that the event loop pays only for the fork."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """The rules for comparing state checksums: when the leader starts a round, and what the results mean."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import Final

@@ -8,8 +8,6 @@ without showing which master is right. A checksum that every command updates wou
 memory that is corrupted later.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable

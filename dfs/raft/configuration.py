@@ -8,8 +8,6 @@ Exports and metadata backups hold no configuration, so a restored cluster starts
 address that differs from its log, because one that was moved while it was stopped has the old address there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

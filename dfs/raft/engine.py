@@ -19,8 +19,6 @@ listed in docs/internals/testing.md and tests/unit/raft/test_library_defects.py:
 
 # ruff: noqa: N802 - the library dictates these names
 
-from __future__ import annotations
-
 import _socket
 import contextlib
 import socket

@@ -5,8 +5,6 @@ These rules only choose when an ordinary leadership transfer or election begins;
 compares the leader with its followers, so leadership stays where it is if all masters are equally slow.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from statistics import median_low

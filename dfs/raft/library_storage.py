@@ -2,8 +2,6 @@
 
 # ruff: noqa: N802 - the library dictates these names
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Protocol

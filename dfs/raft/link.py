@@ -19,8 +19,6 @@ Each later frame is `u32 size, body, 16-byte keyed BLAKE2b over (counter, body)`
 so forged, replayed, reordered and dropped frames are detected.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import hmac

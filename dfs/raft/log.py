@@ -6,8 +6,6 @@ result or with an error that says whether the change may have taken effect. Wait
 the same event loop callback, so an operation needs neither an asyncio task nor an extra loop iteration.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

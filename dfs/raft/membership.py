@@ -22,8 +22,6 @@ This is safe for three reasons:
 The protocol needs no `--join` option, which an operator could omit in the one case where it matters.
 """
 
-from __future__ import annotations
-
 import enum
 import os
 from collections.abc import Collection
@@ -114,7 +112,7 @@ class Membership:
             return False
         try:
             marker = _DECODER.decode(data)
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+        except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
             marker = _Marker(0, "")
         if marker != _Marker(1, self._name):
             raise StorageCorrupt(

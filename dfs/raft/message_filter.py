@@ -11,8 +11,6 @@ The filter works around pysyncobj defects (see docs/internals/testing.md). The e
 The filter also restricts what a master may do before it has joined (dfs.raft.membership).
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections import defaultdict

@@ -6,8 +6,6 @@ depends on a clock; the local clock is used only for timeouts. A failure that co
 permanently and is reported through `on_failure`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import fcntl

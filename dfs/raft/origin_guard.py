@@ -3,8 +3,6 @@
 It also reports the exclusion of a master whose disk the others have seen replaced, which has the same remedy.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Final

@@ -8,8 +8,6 @@ outdated. It counts only the replies of its voters. A learner with state of its 
 never merge.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from dfs.raft.change_plan import foreign_state_text

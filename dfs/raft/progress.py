@@ -3,8 +3,6 @@
 `dfs up` shows these events, and waits for as long as they advance (dfs.admin.local.progress).
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Iterator
 

@@ -3,8 +3,6 @@
 dfs.raft.change_plan decides the steps.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -5,8 +5,6 @@ tests/contract/test_replicated_log.py. If a command fails partway, the master ex
 from the checkpoint and the log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path

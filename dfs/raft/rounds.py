@@ -1,7 +1,5 @@
 """Quorum counting for pre-vote and ReadIndex requests, and the bound on the staleness of a master's state."""
 
-from __future__ import annotations
-
 from collections import deque
 
 

@@ -5,8 +5,6 @@ a delay, because it may be the only one that knows the address. A message is sen
 depends on are durable. The listener binds only the configured address.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Mapping

@@ -7,8 +7,6 @@ the next tag. Versions from feature level 2 on skip unknown tags. Level 1 versio
 must not be sent new types; the handshake in dfs.raft.link identifies them.
 """
 
-from __future__ import annotations
-
 import enum
 import functools
 import operator

@@ -1,7 +1,5 @@
 """Carries out the decisions of dfs.raft.fitness: a limping leader hands over, and a limping master campaigns last."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from typing import Final

@@ -4,8 +4,6 @@ An ACL is a version number followed by 8-byte entries: tag, permissions, and UID
 the group bits of the mode correspond to the mask.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 

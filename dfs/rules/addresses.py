@@ -1,7 +1,5 @@
 """The syntax of network addresses, and what they tell about where a node is. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Final

@@ -4,8 +4,6 @@ A checksum list is `bytes` with one little-endian u32 per block. The last block 
 list.
 """
 
-from __future__ import annotations
-
 import struct
 from array import array
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Erasure codes, and the losses that a group of chunks survives (docs/internals/erasure.md). Pure."""
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left
 from collections import Counter

@@ -15,8 +15,6 @@ Before you reword an error that a mutation can raise at level 1, give it a templ
 dfs/master/state/legacy/level1_errors.py.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 LEVEL_FIRST: Final = 1  # assumed for a node that reports no level

@@ -1,7 +1,5 @@
 """Format counts, sizes, durations and names for messages."""
 
-from __future__ import annotations
-
 import shlex
 import time
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Divide a sequence into consecutive groups by size. No group is empty."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from typing import TypeVar

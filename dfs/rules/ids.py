@@ -1,7 +1,5 @@
 """Generation and formatting of chunk handles, server IDs and session IDs."""
 
-from __future__ import annotations
-
 import os
 import struct
 import uuid

@@ -3,8 +3,6 @@
 The masters apply this rule to every new entry. A mount applies it too, because only the mount knows the caller's umask.
 """
 
-from __future__ import annotations
-
 import stat
 from typing import NamedTuple
 

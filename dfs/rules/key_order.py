@@ -1,7 +1,5 @@
 """Arithmetic on the keys of an object listing, which sort by code point and contain no NUL."""
 
-from __future__ import annotations
-
 import sys
 
 

@@ -5,8 +5,6 @@ publish a file and remove a directory in one step. A name depends only on that o
 changed source replaces the leftover of the earlier one.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from typing import Final

@@ -6,8 +6,6 @@ The failure domains are a function of the replicated server registry, so a new l
 down. Machines are recognized by their boot ID, because containers lack a machine ID and cloned machines share one.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Sizes and expiry times as users type them, on the command line and in the dashboard."""
 
-from __future__ import annotations
-
 import re
 from datetime import datetime
 from typing import Final
@@ -34,7 +32,7 @@ def parse_expiry(text: str, now_ms: int, latest_ms: int) -> int:
             time_ms = now_ms + 1000 * int(match[1]) * _UNITS_S[match[2]]
         else:
             time_ms = round(datetime.fromisoformat(text.strip()).timestamp() * 1000)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         forms = f"a number with a unit ({', '.join(_UNITS_S)}), 2030-01-31, 2030-01-31T12:00Z or never"
         raise ValueError(f"{text!r} is not an expiry time; use {forms}") from None
     if not now_ms < time_ms <= latest_ms:

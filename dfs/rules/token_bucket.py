@@ -4,8 +4,6 @@ A request of any size is granted if the bucket is not in debt, and the next requ
 Requests larger than the burst size therefore succeed, and the long-term rate is exact.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 BURST_S: Final = 0.05  # burst size, in seconds at the configured rate

@@ -5,8 +5,6 @@ of the access key that began it, and its name is `kHEX-ID`. HEX is the start of 
 the keys. An earlier upload has no owner, and its name is its ID.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -4,8 +4,6 @@ dfs has its own random generator. An application that seeds the global one must 
 threads, and identically seeded clients must not back off in lockstep.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import time

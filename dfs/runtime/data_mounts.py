@@ -11,8 +11,6 @@ The records are in `$XDG_STATE_HOME/dfs/mounts` (below /var/lib/dfs-state for th
 `$TMPDIR/dfs-mounts-UID`. A container does not see the mounts of its host, so the rule cannot protect it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

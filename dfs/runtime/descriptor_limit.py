@@ -1,7 +1,5 @@
 """Raise a daemon's limit on open files."""
 
-from __future__ import annotations
-
 import resource
 
 from dfs.runtime.log import get_logger

@@ -5,8 +5,6 @@ field. IDs are printed in hex, and other byte strings only as their size. A trac
 prefixed by `    | `. No call blocks on the output (dfs.runtime.log_output).
 """
 
-from __future__ import annotations
-
 import io
 import logging
 import os
@@ -135,7 +133,7 @@ def _stderr_writer() -> Callable[[bytes], None]:
     stream = sys.stderr
     try:
         return partial(write_all, stream.fileno())
-    except (AttributeError, OSError, ValueError):  # closed, or replaced by the program
+    except AttributeError, OSError, ValueError:  # closed, or replaced by the program
         return lambda data: print(data.decode(), end="", file=stream or io.StringIO())
 
 

@@ -4,8 +4,6 @@ A caller normally waits for its line, which then survives a crash. That wait is 
 Lines that cannot be written or queued are dropped, and a later line has their number.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -3,8 +3,6 @@
 An observation costs a binary search and an uncontended lock, well under a microsecond, so metrics are always collected.
 """
 
-from __future__ import annotations
-
 import threading
 from bisect import bisect_left
 from dataclasses import dataclass

@@ -7,8 +7,6 @@ data of a large download is read with the cluster secret, after the key has open
 Credentials that the operator chose differ only in the ID and the secret of the signature.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import threading

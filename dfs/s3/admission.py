@@ -4,8 +4,6 @@ They run in a thread or in the event loop. There, a check that must ask the clus
 effect, so the caller can repeat them in a thread.
 """
 
-from __future__ import annotations
-
 import time
 from dataclasses import replace
 from typing import Final

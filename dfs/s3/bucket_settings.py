@@ -5,8 +5,6 @@ undo a concurrent change of another. Access keys can neither see nor set these a
 of its directory, so a copy of the directory inherits nothing. A snapshot restore leaves the settings as they are.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 import zlib
@@ -92,7 +90,7 @@ class BucketSettings:
         try:
             paths.check_name(bucket)
             found = settings_of(bucket_status(self._node, paths.join(self._root, bucket)))
-        except (InvalidName, NotFound, NotADirectory, LinkLoop):
+        except InvalidName, NotFound, NotADirectory, LinkLoop:
             found = {}
         with self._lock:
             if bucket not in self._cached or self._cached[bucket][0] <= began_s:

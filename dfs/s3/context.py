@@ -1,7 +1,5 @@
 """The state that the operations of one admitted request share."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -82,7 +80,7 @@ class Context:
         """Return the status of the highest directory of the bucket that the key may use, or None if there is none."""
         try:
             status = core_of(self.client).entry(self.visible_root(self.bucket.root))
-        except (NotFound, NotADirectory, LinkLoop):
+        except NotFound, NotADirectory, LinkLoop:
             return None
         return status if status.kind is Kind.DIRECTORY else None
 
@@ -166,7 +164,7 @@ class Context:
         self.require_owner_rights()
         try:
             yield
-        except (Conflict, NotFound):
+        except Conflict, NotFound:
             raise S3Error("OperationAborted", "The bucket was removed or replaced during the request.") from None
         except LimitExceeded:
             raise S3Error("EntityTooLarge", "The settings of a bucket must not exceed 16 KiB, compressed.") from None

@@ -6,8 +6,6 @@ A credentials file is UTF-8, or UTF-16 with a byte order mark. A value is the re
 or comments, and names may begin with `aws_`.
 """
 
-from __future__ import annotations
-
 import re
 import stat
 from collections.abc import Mapping

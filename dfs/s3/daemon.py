@@ -1,7 +1,5 @@
 """The supervisor process of the gateway, which starts the workers, publishes metrics and runs the expiry tasks."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextlib import ExitStack, closing

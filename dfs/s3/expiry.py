@@ -6,8 +6,6 @@ delete an object only if neither the object nor the rules have changed since the
 attribute of the bucket's directory, so any gateway can continue it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence

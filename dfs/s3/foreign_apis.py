@@ -1,7 +1,5 @@
 """Refusals for MinIO's admin API and for STS, which share its S3 port, in the forms that their clients display."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

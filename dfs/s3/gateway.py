@@ -1,7 +1,5 @@
 """The request handler of a worker process: admit a request, run its operation, and turn errors into responses."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from functools import partial

@@ -4,8 +4,6 @@ A thread polls the leader, and a probe only reads the last result. Probes theref
 masters.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

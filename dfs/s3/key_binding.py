@@ -4,8 +4,6 @@ A key that the environment's credentials created below feature level 6 lacks `go
 them that right, move them to a new section of the credentials file.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -133,7 +131,7 @@ def _create_own_key(node: DfsClient, name: str, root: str, key_id: bytes) -> Non
     """Create a key with all rights that the cluster knows. A new cluster has its feature level only after a moment."""
     try:
         once_accepted(partial(node.keys.create, name, root, "read,list,write,govern", key_id=key_id))
-    except (InvalidArgument, Unsupported):
+    except InvalidArgument, Unsupported:
         once_accepted(partial(node.keys.create, name, root, "read,list,write", key_id=key_id))
 
 

@@ -1,7 +1,5 @@
 """The gateway's metrics. Each worker counts in its own rows of shared memory, and the supervisor publishes the sums."""
 
-from __future__ import annotations
-
 import multiprocessing
 import threading
 import time

@@ -4,8 +4,6 @@ A request that asks for a feature that dfs lacks is refused, so that an ignored 
 Other unknown parameters and headers are ignored, as in S3, except for the headers in MinIO's namespace.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection
 from dataclasses import dataclass

@@ -7,8 +7,6 @@ Every refusal is the same 403, so that it does not reveal whether a bucket exist
 policy would allow reading or listing it.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from dfs import paths

@@ -3,8 +3,6 @@
 Neither contains a header or the query, which is where signatures are.
 """
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 A gateway records its root in an extended attribute of `/`. The survey lists those directories and nothing below them.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator
 from contextlib import suppress

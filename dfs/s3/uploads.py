@@ -6,8 +6,6 @@ deeper. Gateways therefore share no state, the masters decide who may change an 
 bucket's quota.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -64,7 +62,7 @@ def upload_of(status: FileStatus) -> Upload | None:
     """Return the upload that a directory holds, or None if it holds none."""
     try:
         return msgspec.msgpack.decode(dict(status.xattrs).get(XATTR, b""), type=Upload)
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         return None
 
 

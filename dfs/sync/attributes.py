@@ -4,8 +4,6 @@ The attributes are set after all content has been transferred, because creating 
 its directory, and a read-only directory cannot be filled.
 """
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Callable, Collection, Iterator, Mapping
 from types import MappingProxyType

@@ -3,8 +3,6 @@
 An entry is linked or copied there, not moved, so that an interrupted sync leaves no file missing from the target.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """The passes of a sync, which are the same in both directions: copy content, create hard links, set attributes."""
 
-from __future__ import annotations
-
 import abc
 import contextlib
 import os
@@ -519,7 +517,7 @@ class Direction(abc.ABC):
     def _list_attributes(self, lister: ListAttributes, path: str) -> Mapping[str, Attributes]:
         try:
             return {} if path in self._unreadable else lister(path)
-        except (FileNotFoundError, NotADirectoryError):  # removed or replaced concurrently
+        except FileNotFoundError, NotADirectoryError:  # removed or replaced concurrently
             return {}
         except (OSError, DfsError) as error:
             self.transfer.failed(path, error)

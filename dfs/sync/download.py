@@ -1,7 +1,5 @@
 """The operations of a sync whose target is a local directory."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import stat

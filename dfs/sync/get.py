@@ -1,7 +1,5 @@
 """Download files and directory trees as `dfs get` does."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """The local side of a sync: listings, attributes and read-only directories."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import stat

@@ -1,7 +1,5 @@
 """The lock that keeps a user from running the same sync twice at the same time on one machine."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

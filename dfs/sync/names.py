@@ -8,8 +8,6 @@ and time. If that fails, an upload reports an error, and a download takes the pr
 local copy of a former twin. Wine, and Linux on FAT, ignore a rename that changes only the case.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping
 from pathlib import Path

@@ -3,8 +3,6 @@
 Only copied entries are examined, so a sync that has nothing to do makes no additional request.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial, reduce
@@ -92,7 +90,7 @@ class Omissions:
         """Keep an error from changing the result of the sync, and an outage from costing a timeout per directory."""
         try:
             yield
-        except (ConnectionFailed, DeadlineExceeded, NoQuorum, Overloaded):
+        except ConnectionFailed, DeadlineExceeded, NoQuorum, Overloaded:
             self._unseen.clear()
         except DfsError:
             pass

@@ -7,8 +7,6 @@ On Windows, a backslash also separates directories, a pattern that cannot match 
 is also excluded if the rules exclude it without regard to case. Ignoring case thus never lets --delete remove more.
 """
 
-from __future__ import annotations
-
 import codecs
 import re
 from collections.abc import Iterable

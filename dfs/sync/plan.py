@@ -4,8 +4,6 @@ A file is unchanged if its size and modification time are equal on both sides, u
 and link targets on both sides are decoded with `dfs.paths.decode_name`.
 """
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Callable, Collection, Iterator, Mapping
 from enum import Enum

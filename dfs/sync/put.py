@@ -1,7 +1,5 @@
 """Upload local files and directory trees as `dfs put` does."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Callable, Iterator, Sequence
@@ -212,7 +210,7 @@ class _TreeUpload:
     def _list_files(self, directory: str) -> set[str]:
         try:
             return {entry.path for entry in self._transfer.client.list(directory) if entry.kind is Kind.FILE}
-        except (NotFound, NotADirectory, InvalidName):
+        except NotFound, NotADirectory, InvalidName:
             return set()  # the upload into this directory reports the error
 
     def _earlier_source(self, path: Path) -> str | None:

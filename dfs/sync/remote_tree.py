@@ -1,7 +1,5 @@
 """The cluster side of a sync: listings and attributes, read many directories at a time."""
 
-from __future__ import annotations
-
 import contextlib
 import stat
 import threading
@@ -44,7 +42,7 @@ class RemoteTree:
                 self._set_page(following.result())
             if path not in self._page:  # the first request, or the caller skipped the prefetched page
                 self._set_page(self._fetch(path))
-        except (NotFound, NotADirectory, Unsupported):
+        except NotFound, NotADirectory, Unsupported:
             self._next = None
         found = self._page.pop(path, None)
         if found is None or found.is_long or b"" in found.links:  # a page does not give the type of a special file
@@ -161,5 +159,5 @@ def leads_to_directory(client: DfsClient, link: str) -> bool:
     """Return whether a symbolic link leads to a directory that the client may see."""
     try:
         return client.stat(link).kind is Kind.DIRECTORY
-    except (NotFound, NotADirectory, LinkLoop, AccessDenied):
+    except NotFound, NotADirectory, LinkLoop, AccessDenied:
         return False

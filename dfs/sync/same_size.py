@@ -1,7 +1,5 @@
 """The steps of a sync for a file whose size is equal on both sides: compare the content, and copy only the time."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from dfs.client import DfsClient

@@ -11,8 +11,6 @@ cluster has a new one, even with the same name and secret.
 `dfs sync -X` never copies the record, but `rsync -X` does unless it is given `--filter='-x user.dfs.sync.*'`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from pathlib import Path

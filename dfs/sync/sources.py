@@ -1,7 +1,5 @@
 """Local files whose size is unreliable: those that grow while they are read, and those of sysfs."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

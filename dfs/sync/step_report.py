@@ -1,7 +1,5 @@
 """Report the steps of a sync, and count those that are not executed."""
 
-from __future__ import annotations
-
 from dfs.client.local_names import name_error
 from dfs.errors import LocalError
 from dfs.sync.plan import Action, Step, Type

@@ -5,8 +5,6 @@ rest in the background, and changes nothing. Both plans visit the paths in the s
 path first counts it, and a file that has been copied in the meantime is not missed.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -59,5 +57,5 @@ class Total:
             return None
         try:
             return lister(directory)
-        except (FileNotFoundError, NotADirectoryError, PermissionError):
+        except FileNotFoundError, NotADirectoryError, PermissionError:
             return None

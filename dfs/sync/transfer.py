@@ -1,7 +1,5 @@
 """The state that the files of one transfer share, and the interface through which it reports to a front end."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """The operations of a sync whose target is in the cluster."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import stat

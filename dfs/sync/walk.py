@@ -4,8 +4,6 @@ A walk holds one listing per level in memory, never the whole tree. Symbolic lin
 through them, and `get` does not write through them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import stat

@@ -1,7 +1,5 @@
 """The threads that transfer several files at a time."""
 
-from __future__ import annotations
-
 import queue
 import threading
 from collections.abc import Callable

@@ -4,8 +4,6 @@ In the cluster, S3 metadata is converted to and from its portable form. The modu
 because it would add to the start-up time of every sync.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import io

@@ -1,7 +1,5 @@
 """Settings of glibc's malloc for servers. With another C library they have no effect."""
 
-from __future__ import annotations
-
 import ctypes
 from typing import Final
 

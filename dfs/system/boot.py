@@ -1,7 +1,5 @@
 """The kernel's boot ID, which all processes of a machine share until it restarts."""
 
-from __future__ import annotations
-
 import functools
 from pathlib import Path
 from typing import Final

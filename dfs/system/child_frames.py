@@ -4,8 +4,6 @@ A frame is a kind, a length and that many bytes. A child's last frame reports su
 was cut short is never mistaken for a complete one.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from typing import BinaryIO, Final, TypeAlias

@@ -1,7 +1,5 @@
 """The arguments and standard streams of a command line program, which carry the same bytes on every system."""
 
-from __future__ import annotations
-
 import errno
 import io
 import os

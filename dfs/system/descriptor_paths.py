@@ -1,7 +1,5 @@
 """Paths that name an open file descriptor, such as /dev/stdout."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re
@@ -26,7 +24,7 @@ def descriptor_entry(target: Path) -> tuple[int, bool] | None:
             return int(target.name), is_own
         try:
             target = target.parent / target.readlink()
-        except (OSError, ValueError):  # ValueError: another kind of reparse point on Windows
+        except OSError, ValueError:  # ValueError: another kind of reparse point on Windows
             break
     return None
 

@@ -4,8 +4,6 @@ A file from `open_file` is binary, is not inherited by child processes, and can 
 Where the system has the operation, its name is bound to the function of `os`, so that it costs no additional call.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -5,7 +5,6 @@ A junction of Windows counts as a symbolic link, so that a transfer never enters
 
 # A Path would normalize the target of a link, and is slow for a listing.
 # ruff: noqa: PTH101, PTH106, PTH115, PTH208, PTH211
-from __future__ import annotations
 
 import contextlib
 import errno

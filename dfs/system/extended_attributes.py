@@ -1,7 +1,5 @@
 """The extended attributes of local entries, never through a symbolic link. Python has these calls only on Linux."""
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

@@ -8,8 +8,6 @@ A container runtime's seccomp profile can omit the call, as that of containerd 1
 on ext4, and a master logs `copies_not_recognised` on other file systems.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import struct

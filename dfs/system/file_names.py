@@ -1,7 +1,5 @@
 """The restrictions that operating systems and file systems put on file names. `dfs.client.local_names` applies them."""
 
-from __future__ import annotations
-
 import contextlib
 import ntpath
 import os

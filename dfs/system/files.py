@@ -4,8 +4,6 @@ Every function raises `OSError`. The Raft simulation runs `replace_file` and the
 disk, which implements only the calls that they make.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import os

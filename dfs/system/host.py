@@ -1,7 +1,5 @@
 """Which operating system this is, and the process facilities that not every system has."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -1,7 +1,5 @@
 """Large buffers that are returned to the kernel when they are freed."""
 
-from __future__ import annotations
-
 import contextlib
 import mmap
 import sys

@@ -1,7 +1,5 @@
 """The mount table of Linux, and the mount(2) system call."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The steps by which a new local file takes its name. Every function raises `OSError`."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

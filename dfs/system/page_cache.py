@@ -1,7 +1,5 @@
 """Reads that take only what is in the page cache, and never wait for a disk. Only Linux has them."""
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

@@ -1,7 +1,5 @@
 """Ties the life of a child process to that of its parent. Linux only."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

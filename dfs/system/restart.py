@@ -1,7 +1,5 @@
 """Restart a daemon in place, to pick up an address or a disk that was unavailable at startup."""
 
-from __future__ import annotations
-
 import os
 import sys
 from typing import NoReturn

@@ -1,7 +1,5 @@
 """Handle or block signals temporarily, and wait without missing one."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import sys

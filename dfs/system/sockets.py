@@ -4,8 +4,6 @@ On Linux, SO_RCVTIMEO and SO_SNDTIMEO do that without an additional system call.
 socket in an undefined state, and MSG_DONTWAIT and sendmsg are missing. Other systems therefore use `PolledSocket`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import math

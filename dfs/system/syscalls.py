@@ -1,7 +1,5 @@
 """Wrappers for system calls that are missing from Python builds for older systems, such as conda-forge's."""
 
-from __future__ import annotations
-
 import os
 import signal
 from typing import Final

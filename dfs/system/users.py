@@ -3,8 +3,6 @@
 Windows has none of them. There the process is `nobody`, no name has a number, and only the owner may write to a file.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

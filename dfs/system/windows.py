@@ -4,8 +4,6 @@ The C runtime's `open` is not used: it translates line ends by default, and its 
 they are open. Every function raises `OSError`.
 """
 
-from __future__ import annotations
-
 import sys
 
 assert sys.platform == "win32"

@@ -1,7 +1,5 @@
 """A fake clock that advances only when a test advances it."""
 
-from __future__ import annotations
-
 
 class FakeClock:
     """A clock that starts at `monotonic` 1000 s and `wall_ms` 1,700,000,000,000 (November 2023). Not thread-safe."""

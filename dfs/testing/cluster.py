@@ -1,7 +1,5 @@
 """A disposable cluster of real processes on loopback, with its own ports, secret and directory."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -3,8 +3,6 @@
 It implements a subset of the API, and fails only where the real client would or a test injects an error.
 """
 
-from __future__ import annotations
-
 import builtins
 import io
 import threading
@@ -181,7 +179,7 @@ class MemoryClient(MemoryPacking):
     def exists(self, path: str) -> bool:
         try:
             self.stat(path)
-        except (NotFound, NotADirectory):
+        except NotFound, NotADirectory:
             return False
         return True
 

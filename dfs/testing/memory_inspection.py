@@ -1,7 +1,5 @@
 """A fake of `DfsClient.inspection` for `MemoryClient`, with results that tests can configure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from hashlib import blake2b

@@ -1,7 +1,5 @@
 """The batch operations of `MemoryClient`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 
 from dfs import paths

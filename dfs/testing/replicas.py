@@ -1,7 +1,5 @@
 """Test helpers that write, read and corrupt the replicas in a chunk store."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The operator's API for access keys, snapshots, schedules and quotas. The library and the masters validate changes."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterable
 from typing import Final, TypeVar

@@ -7,8 +7,6 @@ under both names, or be missing if it moves during both listings. Holes become z
 Large listings spill to `TMPDIR`, which must be writable.
 """
 
-from __future__ import annotations
-
 import secrets
 import stat
 import tempfile

@@ -1,7 +1,5 @@
 """What the settings of a bucket mean for one of its files or directories. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The bucket settings that the dashboard's forms can express, to and from their stored form. Pure; raises `S3Error`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from typing import Final

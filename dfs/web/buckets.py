@@ -3,8 +3,6 @@
 Settings are read and stored with the cluster secret, as in the gateway, so this module checks the session's rights.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """An authenticated API request with its parameters, the types of route tables, and JSON responses."""
 
-from __future__ import annotations
-
 import gzip
 from collections.abc import Callable
 from dataclasses import dataclass

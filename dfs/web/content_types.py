@@ -1,7 +1,5 @@
 """Detects the format or the text encoding of a file from its first bytes."""
 
-from __future__ import annotations
-
 import codecs
 import re
 from typing import Final

@@ -1,7 +1,5 @@
 """The request handler: origin checks, static files, login, routing and security headers."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Sequence
 from contextlib import suppress

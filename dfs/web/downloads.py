@@ -1,7 +1,5 @@
 """The response that sends one version of a stored file, or a byte range of it, so that no browser executes it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Generator
 from contextlib import ExitStack

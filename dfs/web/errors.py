@@ -1,7 +1,5 @@
 """The errors of the dashboard's API, and the HTTP status of each dfs error."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from dfs import errors

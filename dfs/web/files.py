@@ -1,7 +1,5 @@
 """The API of the file browser and the trash. Every call uses the session's client, and checks no rights itself."""
 
-from __future__ import annotations
-
 import itertools
 from collections import deque
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Filters a directory by a part of its entries' names, ignoring case and Unicode form."""
 
-from __future__ import annotations
-
 import unicodedata
 from collections.abc import Callable, Iterable
 from typing import Final

@@ -1,7 +1,5 @@
 """List and restore the file versions of a versioned directory. No route deletes a version or changes a lock."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 from operator import itemgetter

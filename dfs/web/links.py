@@ -5,8 +5,6 @@ contacting the dashboard. It is valid for one dashboard process only: the signat
 address, and a process refuses links that are older than itself. A link is valid only while nodes accept its secret.
 """
 
-from __future__ import annotations
-
 import hmac
 import re
 import secrets

@@ -1,7 +1,5 @@
 """The checks that keep other web sites out: Host against DNS rebinding, and Origin against cross-site requests."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from typing import Final

@@ -4,8 +4,6 @@ Text is sent inside JSON, and an image or audio as an attachment that only <img>
 PDF as a download, and draws it itself.
 """
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from typing import Final
 

@@ -5,8 +5,6 @@ It omits further replicas, background work, copies and reads from a mount's cach
 complete, so slow uploads appear in bursts.
 """
 
-from __future__ import annotations
-
 import contextlib
 import heapq
 import itertools

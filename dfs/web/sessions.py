@@ -8,8 +8,6 @@ A user's session has a client that acts as the user's access key, so the masters
 A session ends when the cluster secret behind its login link or access key is dropped, as a connection does.
 """
 
-from __future__ import annotations
-
 import hmac
 import re
 import secrets

@@ -10,8 +10,6 @@ not presigned URLs, because a dashboard may run without a gateway, the operator 
 object.
 """
 
-from __future__ import annotations
-
 import hmac
 import html
 import math
@@ -199,7 +197,7 @@ class ShareLinks:
             return send_file(request, session, file, paths.basename(link.path))
         except errors.AuthenticationFailed:
             raise _revoked(link) from None
-        except (errors.NotFound, errors.NotADirectory, errors.IsADirectory, errors.LinkLoop, errors.AccessDenied):
+        except errors.NotFound, errors.NotADirectory, errors.IsADirectory, errors.LinkLoop, errors.AccessDenied:
             raise WebError(404, "not_found", f"It was moved, deleted or replaced. {_ASK_AGAIN}") from None
         except errors.Conflict:
             raise WebError(409, "conflict", "Reload this page to download its new content.") from None

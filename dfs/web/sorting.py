@@ -3,8 +3,6 @@
 An entry whose size or time changes between two pages can be missed or repeated.
 """
 
-from __future__ import annotations
-
 import heapq
 import re
 from collections.abc import Callable, Iterable, Mapping

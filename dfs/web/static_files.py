@@ -1,7 +1,5 @@
 """The files of the dashboard's page, which are read once and served without a login."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from importlib import resources
 from importlib.resources.abc import Traversable

@@ -1,7 +1,5 @@
 """The versions of a path, and restoring one from a snapshot. The file API lists and reads the content of snapshots."""
 
-from __future__ import annotations
-
 import stat
 from typing import Final
 

@@ -4,8 +4,6 @@
 memory does not grow with the number of entries.
 """
 
-from __future__ import annotations
-
 import stat
 import struct
 import zlib

@@ -1,7 +1,5 @@
 """A chain head that is partitioned from the masters, but not from appenders, does not cause a split brain."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """No data is lost or duplicated when a chunk server is killed at any step of a write, append, seal or repair."""
 
-from __future__ import annotations
-
 import functools
 import io
 import itertools

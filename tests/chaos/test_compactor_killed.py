@@ -1,7 +1,5 @@
 """SIGKILL the leader, or a chunk server, at each step of compaction. Nothing is lost, and compaction completes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 

@@ -1,7 +1,5 @@
 """Rounds of the swarm test that fail with the mount and the masters of release 0.4.0."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.chaos import mounts

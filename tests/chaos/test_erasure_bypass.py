@@ -1,7 +1,5 @@
 """Real servers: readers bypass a home that its heartbeats call alive, and repair saves the readable blocks."""
 
-from __future__ import annotations
-
 import json
 from random import Random
 from unittest.mock import patch

@@ -4,8 +4,6 @@
 The leader's decisions are tested in tests/sim/test_healing_scenarios.py.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

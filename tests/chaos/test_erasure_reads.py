@@ -3,8 +3,6 @@
 `make test-full` stores more data, and tries all pairs of servers and all moments for the loss of the masters.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import itertools

@@ -3,8 +3,6 @@
 Set DFS_ROUNDS to change the number of rounds.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import io

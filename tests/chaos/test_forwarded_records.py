@@ -1,7 +1,5 @@
 """Records appear exactly once and in order when a server or an appender is killed while they are being forwarded."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -4,8 +4,6 @@ A run without a kill records the phases (tests.support.chaos.phases). The leader
 and the test verifies both that the phase was reached and that the client's result is correct.
 """
 
-from __future__ import annotations
-
 import io
 import itertools
 import os

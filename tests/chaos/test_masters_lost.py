@@ -1,7 +1,5 @@
 """The guarantees hold when a majority of masters, all masters, their disks or the network between them fail."""
 
-from __future__ import annotations
-
 import io
 import os
 import threading

@@ -1,7 +1,5 @@
 """Tests that a membership change survives the loss of the leader in its middle."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from concurrent.futures import ThreadPoolExecutor

@@ -4,8 +4,6 @@ CI kills each site's leader at one step of a pull. `make test-full` kills the pu
 injects the other faults. SEED=7 selects other histories.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Sequence
 

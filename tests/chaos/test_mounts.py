@@ -1,7 +1,5 @@
 """Short chaos runs with two FUSE mounts."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

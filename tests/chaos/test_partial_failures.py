@@ -1,7 +1,5 @@
 """A machine that fails partially causes no error and is named, and a cluster that is merely busy raises no alarm."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.partial.faults import FAULTS, NON_FAULTS

@@ -1,7 +1,5 @@
 """No client call fails during a rolling restart of all daemons."""
 
-from __future__ import annotations
-
 import io
 import itertools
 import os

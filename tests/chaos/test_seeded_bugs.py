@@ -1,7 +1,5 @@
 """The chaos checks detect a violation when one safety mechanism of a real cluster is disabled."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """`dfs chaos run` names the violated guarantee when the daemons have a seeded bug."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -1,7 +1,5 @@
 """Short chaos runs on real clusters for each category of fault. `make chaos` runs longer ones."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """A few fixed seeds of the swarm test (docs/internals/testing.md)."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Runs an archived cluster (a directory with a cluster.ini) on free local ports."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -1,7 +1,5 @@
 """Extracts the CLI's scripting interface: commands, their options and the shape of their JSON output."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any, TypeAlias

@@ -1,7 +1,5 @@
 """Runs many `dfs` commands cheaply, by forking them. They can use another `tree`, such as an older release."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

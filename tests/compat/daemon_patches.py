@@ -4,8 +4,6 @@ They change what a daemon sees and when it proposes a command, never the result 
 therefore computes the same state from the journal.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any, Final

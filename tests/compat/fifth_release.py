@@ -5,8 +5,6 @@ therefore goes through an empty start, full disks, a rollback, a partial pull an
 with its whole journal, and again after a checkpoint, each time with a settings file and the unsent changes of a mount.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

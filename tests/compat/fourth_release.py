@@ -4,8 +4,6 @@ The data includes erasure groups and a policy, a mirror, a reset of the cluster 
 access key, an interval schedule, a retained file, a fenced lock holder and a directory delegation.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Extracts and compares the library's public API: classes, methods, fields, functions and errors."""
 
-from __future__ import annotations
-
 import importlib
 import inspect
 from collections.abc import Callable

@@ -4,8 +4,6 @@
 the request handlers in place of the kernel, so nothing is mounted.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

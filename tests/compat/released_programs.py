@@ -1,7 +1,5 @@
 """Runs the programs in tests/compat/programs, which were written for earlier releases."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

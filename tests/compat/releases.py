@@ -16,8 +16,6 @@ To record a release:
 5. Run `make docs` and test_fields_only_grow.py again, and check that `make compat` runs the release's tests.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

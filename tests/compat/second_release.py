@@ -3,8 +3,6 @@
 `/kinds` has one file of each kind. `/gone` is an identical tree in the trash, to compare with after `undelete`.
 """
 
-from __future__ import annotations
-
 import stat
 import struct
 from pathlib import Path

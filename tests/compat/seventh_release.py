@@ -5,8 +5,6 @@ interrupted transfers, and it stops while several sweeps take turns. It is archi
 these samples below /first. After a checkpoint it gets them again below /second, and is archived a second time.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -6,8 +6,6 @@ sweep. It is archived with its whole journal, and again after a checkpoint, each
 of its mounts and the handover state of a hard mount.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -7,8 +7,6 @@ contents of both states. Each export writes a checkpoint, so only the clusters o
 replay their whole journals. test_stored_data.py opens every archive.
 """
 
-from __future__ import annotations
-
 import json
 import lzma
 import random

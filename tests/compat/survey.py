@@ -1,7 +1,5 @@
 """Captures the user-visible state of a cluster as one document, for comparison with an archived one."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

@@ -6,8 +6,6 @@ and retiring an unused one. `python tests/compat/test_fields_only_grow.py` recor
 run it before each release. To change a meaning, add a new type code.
 """
 
-from __future__ import annotations
-
 import enum
 import importlib
 import pkgutil

@@ -1,7 +1,5 @@
 """Clients of an earlier release and of this one append through chains with every order of old and new servers."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import subprocess

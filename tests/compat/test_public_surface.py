@@ -6,8 +6,6 @@ exercises the library features that each release added. `python tests/compat/tes
 interface of a new release.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

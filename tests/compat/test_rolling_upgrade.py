@@ -4,8 +4,6 @@ Releases are taken from the git history, so a shallow clone skips these tests. C
 loopback. The full tier adds the other releases, and one network namespace per node, which requires root.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

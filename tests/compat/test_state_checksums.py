@@ -1,7 +1,5 @@
 """A master must compute the same state checksum in any process, after an upgrade, and in each release of its level."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """tests/compat/store.py can still create an archive with the current code."""
 
-from __future__ import annotations
-
 import json
 import tarfile
 from pathlib import Path

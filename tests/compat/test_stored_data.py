@@ -5,8 +5,6 @@ and one shut down cleanly. From format 5 on, each format adds a cluster, which f
 describe. When a format changes, tests/compat/store.py creates the next archive. Old archives are never removed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import tarfile

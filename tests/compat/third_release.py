@@ -4,8 +4,6 @@ The data includes hard links, extent pages, S3 objects, access keys, snapshot sc
 metadata backup and a Raft configuration.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

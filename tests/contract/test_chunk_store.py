@@ -1,7 +1,5 @@
 """Contract tests for dfs.chunk.storage.replicas.ChunkStore. Every test runs against FileStore and MemoryStore."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

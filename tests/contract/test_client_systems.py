@@ -4,8 +4,6 @@ The cluster runs on Linux and requires TLS. The user has an access key, unless a
 `make test-client` instead tests the wheel on the system that runs pytest, against a cluster in the process of pytest.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

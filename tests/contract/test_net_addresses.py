@@ -1,7 +1,5 @@
 """Tests for host names with several addresses, names that resolve to loopback, and late addresses."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -1,7 +1,5 @@
 """Tests for the asyncio transport: multiplexing, the fast path, shutdown and per-connection limits."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import secrets

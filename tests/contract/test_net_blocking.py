@@ -1,7 +1,5 @@
 """Tests for the blocking transport: payloads, sendfile, deadlines and channel state."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os
@@ -490,7 +488,7 @@ def may_select_cubic() -> bool:
     with socket.socket() as probe:
         try:
             probe.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"cubic")
-        except (OSError, AttributeError):
+        except OSError, AttributeError:
             return False
     return True
 

@@ -3,8 +3,6 @@
 Both servers must also treat misbehaving peers identically. All connections use loopback.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

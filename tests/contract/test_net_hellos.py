@@ -3,8 +3,6 @@
 The feature level 1 code, which knows only the old hello, is extracted from the git history and run in subprocesses.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Tests for TLS, access keys and secret numbers on both transports, over real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

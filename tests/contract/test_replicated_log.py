@@ -4,8 +4,6 @@ A harness runs three masters in this process, each with a `Journal` as its state
 write a harness and add it to `HARNESSES`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator

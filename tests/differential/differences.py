@@ -1,7 +1,5 @@
 """Seeds and intended differences, shared by all differential tests."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

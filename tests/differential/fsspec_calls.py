@@ -4,8 +4,6 @@ A `Call` runs twice, once on the reference and once on `dfs://`. Its arguments m
 which each side replaces with its own spelling.
 """
 
-from __future__ import annotations
-
 import array
 import glob
 import io

@@ -1,7 +1,5 @@
 """The reference for `dfs://`: fsspec's `LocalFileSystem`, adjusted only for the intended differences."""
 
-from __future__ import annotations
-
 import glob
 import os
 from pathlib import Path

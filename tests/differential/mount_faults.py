@@ -1,7 +1,5 @@
 """A `close=async` mount that defers as many changes as it can, and the faults that it must hide from programs."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections import Counter

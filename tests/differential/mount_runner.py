@@ -3,8 +3,6 @@
 Only worker processes access a mount, so the test timeout can always interrupt the test process.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

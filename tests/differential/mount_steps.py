@@ -5,8 +5,6 @@ attribute changes between writes. The generator only estimates which files and d
 a call fail, and error numbers are compared like any other result. Every subsequence is valid, which allows shrinking.
 """
 
-from __future__ import annotations
-
 import importlib
 import os
 import pkgutil

@@ -5,8 +5,6 @@ standard streams. The script forks one child per session, so that a session can 
 with descriptors open. Descriptors have names such as "fd0"; a target is a path, a descriptor or "fd0/name".
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import errno

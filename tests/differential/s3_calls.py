@@ -1,7 +1,5 @@
 """Generates a sequence of S3 requests from a seed. The sequence does not depend on any response."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from urllib.parse import quote, quote_plus, urlencode

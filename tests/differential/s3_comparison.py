@@ -1,7 +1,5 @@
 """Sends each request to MinIO and to dfs, and compares the answers apart from the intended differences."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from itertools import zip_longest

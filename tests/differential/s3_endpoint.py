@@ -1,7 +1,5 @@
 """Signs and sends a generated S3 request, and reduces the response to the facts that two servers must agree on."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import hmac

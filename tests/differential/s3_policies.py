@@ -1,7 +1,5 @@
 """Generated bucket policies with Deny statements, and the anonymous requests that show their effect."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

@@ -3,8 +3,6 @@
 SEEDS=500 runs more cases and SEED=7 repeats one. Owners and devices are included only when the test runs as root.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import stat

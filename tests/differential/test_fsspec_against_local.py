@@ -3,8 +3,6 @@
 The tree under test has the same absolute path in the cluster and on the local disk, so results compare directly.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import inspect

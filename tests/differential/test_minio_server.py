@@ -1,7 +1,5 @@
 """`minio server` and `dfs server` with the same command line and environment behave alike, or dfs refuses to start."""
 
-from __future__ import annotations
-
 import http.client
 import os
 import shlex

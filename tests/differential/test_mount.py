@@ -21,8 +21,6 @@ cycles were real, and `drop_caches` was disabled or replaced by a remount. Test 
 its file of 8 EiB.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -3,8 +3,6 @@
 SEEDS=500 runs more sequences and SEED=7 repeats one. A failure prints the requests up to the first difference.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from dfs.testing.cluster import ClusterUnderTest

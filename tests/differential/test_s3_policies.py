@@ -1,7 +1,5 @@
 """Compare what generated bucket policies deny in MinIO and in the gateway. SEEDS=500 runs more, SEED=7 repeats one."""
 
-from __future__ import annotations
-
 import pytest
 
 from dfs.testing.cluster import ClusterUnderTest

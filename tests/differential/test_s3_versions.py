@@ -3,8 +3,6 @@
 Each server chooses its own version IDs, so both are translated to the number of the step that returned them.
 """
 
-from __future__ import annotations
-
 import random
 from datetime import UTC, datetime, timedelta
 

@@ -1,7 +1,5 @@
 """The Python examples in the library reference and the Python guide run unmodified."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Memory use does not grow with the file size. Compares the peak RSS of real processes."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

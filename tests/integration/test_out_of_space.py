@@ -1,7 +1,5 @@
 """Each interface tells full chunk servers from unavailable ones."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 from pathlib import Path

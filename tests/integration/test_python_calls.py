@@ -3,8 +3,6 @@
 bench/tests/test_job_costs.py has those of the mount. If a change needs more, raise the figure and explain why.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 The tests share a real cluster that is started with umask 0 and then used, also by peers with a wrong secret.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

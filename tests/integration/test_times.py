@@ -1,7 +1,5 @@
 """Times before 1970 are stored through every interface, and clamped below the feature level that has them."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Administrative work that outlasts its request continues, and a repeated request joins it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from unittest.mock import patch

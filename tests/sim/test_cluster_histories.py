@@ -1,7 +1,5 @@
 """Generated histories of the whole cluster. `SEEDS=300` runs more, and `make sim SEED=17` traces one."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

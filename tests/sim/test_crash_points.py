@@ -9,8 +9,6 @@ step. (Dying after a step leaves the same state as dying before the next.) `make
 every step and collects garbage after each run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 

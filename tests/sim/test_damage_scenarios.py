@@ -1,7 +1,5 @@
 """The leader uses damaged replicas for reads and repair, and deletes one only when it is not needed."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

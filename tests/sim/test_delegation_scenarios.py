@@ -1,7 +1,5 @@
 """The leader's handling of directory delegations in a simulated cluster, with its real timeouts."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

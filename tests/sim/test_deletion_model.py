@@ -4,8 +4,6 @@ No deletion may remove the last copy of needed bytes, or a copy that a client ma
 copy must eventually be deleted. The model has no drains, racks or exports; the cluster simulation covers those.
 """
 
-from __future__ import annotations
-
 from functools import cache, partial
 
 import pytest

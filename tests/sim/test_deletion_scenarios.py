@@ -1,7 +1,5 @@
 """Directed histories of the faults that deleted data. Each must fail when its fault is put back."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from unittest.mock import patch

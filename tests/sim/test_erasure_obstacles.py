@@ -1,7 +1,5 @@
 """Conversion reports what blocks it, and continues with what it can do."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """Erasure groups keep their data as safe as promised, and converge, in directed scenarios."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

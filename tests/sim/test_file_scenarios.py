@@ -1,7 +1,5 @@
 """Files keep what clients wrote. Only the oracle compares contents, so each mutation shows that it detects a fault."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """What a write meets on a full cluster: garbage that is being freed, its key's trash, or a refusal."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

@@ -1,7 +1,5 @@
 """No inode number, version or trash ID is issued twice after the masters lose changes."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from unittest.mock import patch
 

@@ -5,8 +5,6 @@ next leader must finish the move, and the servers must end up with exactly the r
 message from the master to a chunk server, or a command.
 """
 
-from __future__ import annotations
-
 import io
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The servers of a machine fail together whatever their labels say, and a slow start is not a failure."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

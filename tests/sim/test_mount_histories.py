@@ -4,8 +4,6 @@ The test plays the kernel. Commits fail at random, daemons are replaced, and ano
 restores the file's names.
 """
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Data keeps or regains its promised protection, and the status says `healthy` only then."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

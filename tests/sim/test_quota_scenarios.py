@@ -1,7 +1,5 @@
 """Appenders and other writers share a quota: neither exceeds it, and neither is refused while there is room."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

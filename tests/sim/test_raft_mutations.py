@@ -5,8 +5,6 @@ seed. The test then searches from seed 0, which is slow, so update the table wit
 `python -m tests.support.sim.raft --mutation all --count 2000`, with `--members` for the membership rules.
 """
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator
 from functools import cache

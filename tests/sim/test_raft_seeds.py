@@ -4,8 +4,6 @@ The real Raft code and state machine run on virtual machines, disks and networks
 test_raft_mutations.py checks that the simulation can detect violations.
 """
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator
 

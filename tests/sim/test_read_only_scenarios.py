@@ -1,7 +1,5 @@
 """Masters whose state may be wrong acknowledge no change until an administrator has decided."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

@@ -3,8 +3,6 @@
 Each `detects` names a mutation of the leader, and the last test checks that the decorated test fails under it.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from dfs.master.deletion.newer_copies import NewerCopies

@@ -1,7 +1,5 @@
 """A copy of the metadata is newer if it knows chunks that have replaced older ones, even if its files are the same."""
 
-from __future__ import annotations
-
 import pytest
 
 from dfs.admin.recovery.copies import CopyKind, MetadataCopy, contains, newest_copies

@@ -1,7 +1,5 @@
 """Masters that went back in time delete nothing, and ordinary events raise no alarm."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

@@ -5,8 +5,6 @@ them, and lets two masters seal concurrently, between any two steps of a call. E
 docs/internals/record-append.md, to show that the simulation detects its absence.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
@@ -97,7 +95,7 @@ def test_mutation_is_detected(mutation: Mutation, monkeypatch: pytest.MonkeyPatc
     for seed in range(150):
         try:
             run(seed)
-        except (AssertionError, DfsError):
+        except AssertionError, DfsError:
             return
     pytest.fail("150 seeds did not detect the mutation")
 

@@ -1,7 +1,5 @@
 """Finishing an upgrade in a simulated cluster."""
 
-from __future__ import annotations
-
 import pytest
 
 from dfs.net import messages as m

@@ -1,7 +1,5 @@
 """The leader removes the unfinished uploads that nobody continues, and nothing else."""
 
-from __future__ import annotations
-
 import pytest
 
 from dfs.rules.partial_names import partial_file_name, upload_name

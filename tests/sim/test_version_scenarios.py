@@ -1,7 +1,5 @@
 """File versions keep their bytes and locks. Each mutation shows that the oracle detects a fault by itself."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from unittest.mock import patch
 

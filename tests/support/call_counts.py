@@ -4,8 +4,6 @@ Each process keeps its counters in a file `PID.counts`, which the test reads whi
 file `PID.names` describes one counter.
 """
 
-from __future__ import annotations
-
 import itertools
 import mmap
 import os

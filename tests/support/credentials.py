@@ -4,8 +4,6 @@ A test on a `MemoryCluster` runs twice if it is marked `both_credentials`. On a 
 seconds, one fault serves the two clients of `both_clients`.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor

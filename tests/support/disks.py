@@ -1,7 +1,5 @@
 """A disk that a test can unmount and mount again."""
 
-from __future__ import annotations
-
 import subprocess
 from contextlib import contextmanager
 

@@ -10,8 +10,6 @@ Every module must be listed. The budgets keep `.ci/run` below 30 minutes on two 
 move them to `make test-full`.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 from collections import defaultdict

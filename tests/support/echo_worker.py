@@ -1,7 +1,5 @@
 """A worker for tests of `dfs.master.children`: it echoes each frame of its source, with a prefix from the master."""
 
-from __future__ import annotations
-
 from dfs.client import DfsClient
 from dfs.client.workers.entry import Leader, run_worker
 

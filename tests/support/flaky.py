@@ -7,8 +7,6 @@ Fix a failure in the test or in the product. If a test cannot pass with pauses, 
 mark it with `@pytest.mark.no_pauses(reason="...")`.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -3,8 +3,6 @@
 It also serves earlier releases, so it imports nothing from this checkout by name.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import ctypes

@@ -5,8 +5,6 @@ the caller, with the requested arguments, environment, directory and standard st
 such as a command prefix, another locale or another user, gets a real start.
 """
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import os

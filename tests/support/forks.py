@@ -1,7 +1,5 @@
 """Checks that a forked child cannot use its parent's client objects and does not block on them."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Gives a pytest worker its own network and mount namespaces, so that it sees no ports or mounts of other workers."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import shutil

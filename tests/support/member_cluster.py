@@ -1,7 +1,5 @@
 """A cluster of real processes whose masters change, with a load that records every acknowledged write."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import itertools

@@ -1,7 +1,5 @@
 """Measures peak memory use. When run as a program, it performs one transfer and reports its own peak."""
 
-from __future__ import annotations
-
 import argparse
 import io
 import json

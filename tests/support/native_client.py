@@ -3,8 +3,6 @@
 Usage: python -m tests.support.native_client DIRECTORY [PYTEST_ARGUMENT...]
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

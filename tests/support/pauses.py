@@ -1,7 +1,5 @@
 """Finds the daemons that this process has started, directly or not, and pauses them with SIGSTOP."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

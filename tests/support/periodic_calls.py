@@ -1,7 +1,5 @@
 """The calls to the masters whose number depends on the duration of a workload, not on its operations."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from dfs.net import messages as m

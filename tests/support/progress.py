@@ -1,7 +1,5 @@
 """Observe the figures of a transfer's progress bar without a terminal or a delay."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

@@ -1,7 +1,5 @@
 """A TCP relay that records the traffic between a test's own nodes."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Resumable transfers of one file in this process, whose steps are so short that each piece is saved at once."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

@@ -1,7 +1,5 @@
 """Builds a sample of any message type. The golden frames are made of these samples."""
 
-from __future__ import annotations
-
 import enum
 from types import UnionType
 from typing import Any, NewType, get_args, get_origin

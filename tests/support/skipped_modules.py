@@ -1,7 +1,5 @@
 """Prints the test modules that have a skipped test in a JUnit report, for .ci/test-as-user."""
 
-from __future__ import annotations
-
 import sys
 from xml.etree import ElementTree as ET
 

@@ -3,8 +3,6 @@
 Like `ssh -D`, it accepts bytes at once and delivers them later, so a sender cannot see their progress.
 """
 
-from __future__ import annotations
-
 import contextlib
 import queue
 import socket

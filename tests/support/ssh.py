@@ -1,7 +1,5 @@
 """A real `ssh -D` to a private OpenSSH server, with keys that exist only for the test."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

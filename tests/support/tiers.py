@@ -18,8 +18,6 @@ with neither mark is quick. So mark a module with the tier of its fastest test, 
     def test_history(seed): ...
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable
 from functools import cache

@@ -3,8 +3,6 @@
 With them, a node that stalls for less than two seconds causes no election and is not reported as late.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

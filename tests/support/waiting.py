@@ -1,7 +1,5 @@
 """Variants of `dfs.testing.cluster.wait_until`: for coroutines, and for a call that must fail in a certain way."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

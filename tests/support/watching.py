@@ -1,7 +1,5 @@
 """A local copy of a directory that only the events of a watch keep up to date."""
 
-from __future__ import annotations
-
 import contextlib
 import stat
 import threading

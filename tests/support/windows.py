@@ -3,8 +3,6 @@
 Usage: python -m tests.support.windows DIRECTORY [PYTEST_ARGUMENT...]
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Unit test fixtures: fsync is disabled, and `run` executes a CLI command against the in-memory `client`."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

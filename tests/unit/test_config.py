@@ -1,7 +1,5 @@
 """Tests for parsing cluster.ini and for its error messages."""
 
-from __future__ import annotations
-
 import errno
 import os
 import threading

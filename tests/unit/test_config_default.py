@@ -1,7 +1,5 @@
 """Tests that the installed default configuration is the repository's cluster.ini."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import zipfile

@@ -3,8 +3,6 @@
 msgspec before 0.23 crashes the process in that case, so pyproject.toml requires 0.23 and each trial is a subprocess.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

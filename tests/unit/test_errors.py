@@ -1,7 +1,5 @@
 """Tests that errors keep their class, message, details and retry policy over the wire."""
 
-from __future__ import annotations
-
 import pytest
 
 from dfs import errors

@@ -1,7 +1,5 @@
 """Tests for metric values, their documentation and the limits of the metrics port."""
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import json

@@ -3,8 +3,6 @@
 Each call of tests/support/outages/calls.py runs once without a fault, and then with an outage at each of its requests.
 """
 
-from __future__ import annotations
-
 import pickle
 import re
 

@@ -1,7 +1,5 @@
 """Tests for path normalization and limits, inode paths and escaped names."""
 
-from __future__ import annotations
-
 import posixpath
 
 import pytest

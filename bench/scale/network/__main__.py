@@ -19,8 +19,6 @@ jobs:
 Between runs, the first writes with the slow server vary from 8% to 24% of the limit, and the repair from 42% to 77%.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import os

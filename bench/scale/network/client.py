@@ -3,8 +3,6 @@
 It uses only the public library API and does not import `bench`, so that it runs with any checkout of dfs.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """Draws the rows of the network benchmark like Figure 3 of the GFS paper, as a self-contained SVG."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final

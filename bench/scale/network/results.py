@@ -1,7 +1,5 @@
 """The rows of the network benchmark, their Markdown form, and the network's limit for each job."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The hosts, links and clusters of the network benchmark, and the timing of jobs on them."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -11,8 +11,6 @@ The cost of the linearizability check grows with the number of operations per ob
 stages, each with its own directories and files. Every stage is read once more at the end.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import io

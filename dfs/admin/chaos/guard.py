@@ -7,8 +7,6 @@ failure that the run did not cause aborts it.
 The losses that an erasure group can take come from the leader, which computes them with dfs.rules.erasure.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 

@@ -5,8 +5,6 @@ reverted. A step is fsynced before its fault is injected, so a torn last line be
 The run holds a lock on the file, which the kernel releases if the run dies. Every step is idempotent.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

@@ -6,8 +6,6 @@ unknown outcome may take effect at any point after its invocation, or never. Che
 (`split`): linearizability is compositional, and the search is exponential in the number of overlapping calls.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ A daemon is controlled through the pid files of `dfs up`, through a process ID (
 stop and start it on any machine. dfs.admin.chaos.guard decides whether a fault is safe.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

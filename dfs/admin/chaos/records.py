@@ -4,8 +4,6 @@ Each record carries its appender, a sequence number and a checksum, so the recor
 the file's content. dfs.admin.chaos.verdict checks the other operations.
 """
 
-from __future__ import annotations
-
 import itertools
 import struct
 import threading

@@ -10,8 +10,6 @@ it asks the other masters. A paused chunk server delays appends to its tails for
 records.
 """
 
-from __future__ import annotations
-
 import importlib
 import importlib.util
 from collections.abc import Iterator, Sequence

@@ -4,8 +4,6 @@ One thread injects and undoes faults. Signal handlers only call `stop`, so a sig
 thread polls the cluster, so that the safety checks use its observed state rather than the plan.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import deque

@@ -6,8 +6,6 @@ At most one master fault and one chunk server fault are active at a time. The ta
 time, with the random number `Fault.choice`, because the leader may have changed by then.
 """
 
-from __future__ import annotations
-
 import enum
 import random
 from collections.abc import Collection, Sequence

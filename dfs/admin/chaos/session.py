@@ -4,8 +4,6 @@ A throw-away cluster exists for one run, on loopback and in a temporary director
 its nodes can have small tmpfs disks, so that filling one affects nothing else.
 """
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 import shlex

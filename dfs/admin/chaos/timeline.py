@@ -3,8 +3,6 @@
 The SVG is generated as text, so no plotting library is needed.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass

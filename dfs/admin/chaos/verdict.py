@@ -4,8 +4,6 @@ A call with an unknown outcome may take effect at any later time, or never. A ca
 effect must not take effect. A run is inconclusive if it stopped early, injected no fault, or did not recover in time.
 """
 
-from __future__ import annotations
-
 import enum
 from collections import Counter
 from collections.abc import Collection, Sequence

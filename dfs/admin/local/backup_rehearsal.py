@@ -5,8 +5,6 @@ scrubbers verify that. Each chunk is first looked for where the metadata lists i
 replicas are missing there, so the cost is proportional to the number of replicas.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping

@@ -4,8 +4,6 @@ A running chunk server is asked over the network. The data directories of a stop
 this machine. Nothing on a chunk server is modified, so a restore can be repeated with the same or another backup.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -157,7 +155,7 @@ def verify(copy: Copy, key: ClusterKey) -> str:
         with contextlib.closing(connect(copy.server.address, key)) as channel:
             deadline = Deadline.after(CALL_TIMEOUT_S + copy.backup.size / DISK_RATE_MIN)
             reply = expect(channel.call(m.ListBackups(backups_token(key), copy.backup), deadline), m.ListBackupsReply)
-    except (DfsError, OSError):
+    except DfsError, OSError:
         return "unknown"
     return "intact" if reply.is_verified else "damaged" if copy.backup in reply.backups else "unknown"
 

@@ -4,8 +4,6 @@ A pid file means that the node should be running: `start` writes it, and `stop` 
 process can therefore distinguish a node that crashed from one that was stopped.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal
@@ -370,5 +368,5 @@ def local_log_reasons(config: ClusterConfig | None) -> dict[str, str]:
     """Return `LocalCluster.log_reasons`, or nothing without a cluster.ini or if the cluster belongs to another user."""
     try:
         return {} if config is None or not IS_LINUX else LocalCluster(config).log_reasons()
-    except (DfsError, OSError):
+    except DfsError, OSError:
         return {}

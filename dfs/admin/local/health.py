@@ -4,8 +4,6 @@ Only the `wanted` nodes are expected to run, so findings about the others are ig
 addition, no effect of an earlier start or failure is still pending.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Collection

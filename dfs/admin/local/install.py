@@ -1,7 +1,5 @@
 """The effects of `dfs install`: inspect this machine, and apply the steps that install_plan.py decides."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib.metadata
 import os
@@ -159,7 +157,7 @@ def inspect_machine(wanted: Installation) -> Machine:
 def read_entry(path: Path) -> Entry | None:
     try:
         status = path.stat()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     owner, group, mode = str(status.st_uid), str(status.st_gid), stat.S_IMODE(status.st_mode)
     with contextlib.suppress(KeyError):

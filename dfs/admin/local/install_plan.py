@@ -7,8 +7,6 @@ A replaced file is kept with the suffix `.previous`. To keep data off the root f
 disk is created only once, and not while its disk is in /etc/fstab but unmounted.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Collection, Iterator, Mapping, Sequence

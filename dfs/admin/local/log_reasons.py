@@ -1,7 +1,5 @@
 """Find in a daemon's log why it exited or cannot join the cluster."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 

@@ -3,8 +3,6 @@
 dfs.health.checks.machine evaluates the results.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import select
@@ -94,7 +92,7 @@ def _inspect_directory(
     try:
         device = path.stat().st_dev
         space = os.statvfs(path)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return DirectoryFacts(str(path), node, is_master, exists=False)
     except OSError as error:
         return DirectoryFacts(

@@ -1,7 +1,5 @@
 """Validate the hosts of a new cluster, and generate its cluster.ini. Pure."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """What the data directories of several nodes show before a start: a missing disk, or a new cluster."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from pathlib import Path

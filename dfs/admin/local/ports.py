@@ -6,8 +6,6 @@ lifetime by binding an abstract Unix socket. Like the ports, that socket is scop
 depend on the user or on TMPDIR.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Collection, Iterator, Mapping
 from functools import cache

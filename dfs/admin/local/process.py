@@ -7,8 +7,6 @@ that is opened before the identity is verified, so they cannot reach another pro
 removes both files, the process is found again by the log path in its environment, `m1.log` in the same directory.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select
@@ -69,7 +67,7 @@ class ProcessIdentity:
                 if words[0] != pid:
                     return None
             return cls(int(words[0]), int(words[1]), words[2])
-        except (FileNotFoundError, ValueError, IndexError):
+        except FileNotFoundError, ValueError, IndexError:
             return None
 
     @classmethod
@@ -208,7 +206,7 @@ def _state_and_start(pid: int) -> tuple[str, int] | None:
     """Return the state letter and start time of a process, or None if it does not exist."""
     try:
         text = (_PROC / str(pid) / "stat").read_text(encoding="utf-8", errors="replace")
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return None
     except OSError as error:
         raise ConfigError(

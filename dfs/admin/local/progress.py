@@ -1,7 +1,5 @@
 """Follow, in their logs, the progress of masters that are loading a large state (dfs.raft.progress)."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable
 from typing import Final

@@ -3,8 +3,6 @@
 Each step returns the new content of the secret file, or raises an error that says why the step is not safe yet.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The files that `dfs serve` keeps in `run_dir`, from which other commands learn about it."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Final
@@ -32,5 +30,5 @@ class DashboardAddress(msgspec.Struct, frozen=True):
     def load(cls, run_dir: Path) -> DashboardAddress | None:
         try:
             return msgspec.json.decode((run_dir / DASHBOARD_FILE).read_bytes(), type=cls)
-        except (OSError, msgspec.MsgspecError):
+        except OSError, msgspec.MsgspecError:
             return None

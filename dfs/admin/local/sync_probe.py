@@ -1,7 +1,5 @@
 """A program that prints the fsync latency of the directory in its argument. It uses only the standard library."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -1,7 +1,5 @@
 """The shell commands of a recovery, for each machine. They depend on how the masters are run."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime

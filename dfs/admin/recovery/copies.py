@@ -4,8 +4,6 @@ A later date does not make a copy better. Masters that started empty, or from an
 lack the most. Each state therefore records its gaps: the periods whose changes it lost.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import StrEnum

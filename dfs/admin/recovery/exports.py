@@ -1,7 +1,5 @@
 """Write an export of the metadata, from the leader or from the data directory of a stopped master."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Callable, Iterable, Iterator

@@ -5,8 +5,6 @@ master that finds `raft.import` but no `raft` refuses to start. The log starts a
 to match that of an empty master, which starts at 1.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack

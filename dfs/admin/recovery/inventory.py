@@ -1,7 +1,5 @@
 """The result of a search for copies of the metadata, and what it means for a restore or an import."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum

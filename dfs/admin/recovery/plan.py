@@ -3,8 +3,6 @@
 No step deletes anything, and the plan can be made again after any step or mistake.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

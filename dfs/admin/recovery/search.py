@@ -3,8 +3,6 @@
 Data directories are read only on this machine, one at a time, which takes as much memory as a master.
 """
 
-from __future__ import annotations
-
 import contextlib
 import glob
 import tempfile

@@ -1,7 +1,5 @@
 """The order in which `dfs serve` starts and stops its children, and what it does in between."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -4,8 +4,6 @@ Besides cluster.ini, the secret and the nodes' data, the directory has `initiali
 secret is not created again), `last-start` (dfs.runtime.data_mounts) and `run` (the lock, and the dashboard's address).
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """The cluster.ini of `dfs serve`: its first content, and the replacement of its ports. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Run child processes, restart those that exit, and stop them. Usable as PID 1, because it reaps orphans too."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select

@@ -1,7 +1,5 @@
 """The conversion of bucket settings between their stored form and that of the settings file. Pure."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from contextlib import suppress

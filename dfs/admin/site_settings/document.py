@@ -44,8 +44,6 @@ tests decode this example:
     }
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterator

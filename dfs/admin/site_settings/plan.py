@@ -8,8 +8,6 @@ gateways find it by that. If the file has it as revoked, the plan creates a revo
 start afterwards. Credentials that an operator chose stay refused in a cluster that has revoked their key.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field, replace

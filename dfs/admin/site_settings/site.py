@@ -4,8 +4,6 @@ Buckets are found by listing `/` and each `--root` that a gateway has used. The 
 moved out of these are not saved.
 """
 
-from __future__ import annotations
-
 import os
 from collections import defaultdict
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """The versioning of a directory in the settings file: its conversion, and what applying it would do. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from dfs.admin.site_settings.document import Retention, Versioning

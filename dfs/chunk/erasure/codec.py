@@ -4,8 +4,6 @@ Parity i is the sum over j of data j / ((k + i) XOR j), in GF(2^8) with the poly
 format. Only this module imports pyeclib, whose ISA-L backend computes it.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Mapping, Sequence
 from typing import Final

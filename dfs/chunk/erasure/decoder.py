@@ -9,8 +9,6 @@ home's heartbeats. A restarted server decodes only after a leader has answered i
 A read does not rebuild the member, because that needs a spare server, and every restart would trigger it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Callable
@@ -98,12 +96,12 @@ class Decoder:
         try:
             try:
                 return self._run_once(handle, group, read)
-            except (errors.ChunkCorrupt, errors.ChunkNotFound):
+            except errors.ChunkCorrupt, errors.ChunkNotFound:
                 current = self._layouts.get(handle, refresh=True).group
                 if current is None or _placement(current) == _placement(group):
                     raise
                 return self._run_once(handle, current, read)
-        except (errors.Overloaded, errors.Unsupported):
+        except errors.Overloaded, errors.Unsupported:
             raise
         except errors.DfsError as error:
             log.warning("decode_failed", handle=handle, code=error.code, reason=error.message)

@@ -20,8 +20,6 @@ polynomial 0x11D. Both indexes start at 0, and short or absent members count as 
 A parity chunk contains neither a time nor its own handle, so a rebuilt one has the same length and CRC.
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass
 from typing import Final

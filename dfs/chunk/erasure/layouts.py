@@ -1,7 +1,5 @@
 """A short-lived cache of group layouts, which a decoder looks up on the masters."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass, replace

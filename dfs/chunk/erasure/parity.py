@@ -1,7 +1,5 @@
 """Compute, verify and read parity chunks. The memory in use is one stripe and the members' checksum lists."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from dfs.chunk.erasure.codec import padded

@@ -3,8 +3,6 @@
 A remote read is marked `is_copy`, and a server never decodes for such a read, so decoders do not wait for each other.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from abc import ABC, abstractmethod

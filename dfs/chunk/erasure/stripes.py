@@ -4,8 +4,6 @@ The sources are chosen for each stripe, so a group is readable as long as every 
 members are damaged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from operator import attrgetter
 from typing import Final, Self

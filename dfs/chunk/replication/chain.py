@@ -9,8 +9,6 @@ them. The server just before an unresponsive one therefore times out first, and 
 server, reaches the writer in time.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time
@@ -417,7 +415,7 @@ class PeerConnections:
             channel.close()  # an idle connection is readable only if the peer closed it or sent unsolicited data
         try:
             return Channel.connect(address, self._key, deadline.no_later_than(CONNECT_TIMEOUT_S), bulk=True)
-        except (errors.ConnectionFailed, errors.DeadlineExceeded):
+        except errors.ConnectionFailed, errors.DeadlineExceeded:
             self.meter.record(LinkSample(address, 0))
             raise
 

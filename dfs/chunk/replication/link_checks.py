@@ -4,8 +4,6 @@ A check first sends single packets, which cannot overflow a queue, so their retr
 It then sends ever larger messages until they are a sample of the link's speed.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Sequence
 from typing import Final

@@ -7,8 +7,6 @@ an intact replica, the chunk is rebuilt block by block, from damaged replicas an
 group (dfs.chunk.replication.salvage).
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence

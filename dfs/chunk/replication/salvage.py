@@ -4,8 +4,6 @@ Each block is taken from the first replica that has it with the right checksum. 
 the chunk's CRC before it publishes the new replica.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Callable, Iterable, Iterator
@@ -50,7 +48,7 @@ def member_blocks(
     for offset in range(0, order.length, BLOCK_SIZE):
         try:
             (data,) = reader.data((position,), offset, order.length)
-        except (errors.ChunkCorrupt, errors.ChunkNotFound):
+        except errors.ChunkCorrupt, errors.ChunkNotFound:
             # The reader uses only one quarantined file, and none that has lost its checksum list.
             if (block := _good_block(usable, offset, min(BLOCK_SIZE, order.length - offset))) is None:
                 raise

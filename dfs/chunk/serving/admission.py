@@ -4,8 +4,6 @@
 nodes as well as for keys.
 """
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple

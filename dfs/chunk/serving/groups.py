@@ -1,7 +1,5 @@
 """The requests that concern erasure groups: the leader's conversion steps, and the data of degraded reads."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 

@@ -9,8 +9,6 @@ limit, would survive a crash, and would belong to another server on another mach
 socket would be slower than loopback TCP with sendfile.
 """
 
-from __future__ import annotations
-
 import os
 
 from dfs.chunk.serving.admission import Admission

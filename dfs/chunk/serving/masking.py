@@ -8,8 +8,6 @@ The checksum of a masked block is derived from the writer's checksum, not from t
 still verifies its bytes end to end. CRC32C is affine: for blocks of equal size, crc(a ^ b) = crc(a) ^ crc(b) ^ crc(0).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from typing import Final

@@ -4,8 +4,6 @@ Each request gets exactly one reply. A rejected chunk write is answered immediat
 skipped, whether the writer stops early or sends everything. Pooled connections therefore survive rejections.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterator, Sequence

@@ -7,8 +7,6 @@ A backup must fit on a full disk, because the space that the previous one pins i
 therefore use `disk_reserve`, and the draft stays allocated between backups in case another program takes the reserve.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """The in-memory index of a store's replicas. Its lock also orders their reports, and is never held during I/O."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Collection, Iterable, Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A cache of open replica files and their checksum lists, so that reading a hot chunk needs no path lookup."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections import OrderedDict

@@ -6,8 +6,6 @@ reserves space for deletions and compaction on a full disk. The empty file `drai
 data.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """Chooses the disk for each new replica. Pure."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Hashable, Mapping
 from typing import Final, Generic, TypeVar

@@ -5,8 +5,6 @@ The probe is a real write in `tmp/`, so it also detects an unused disk that brok
 missing disk has been mounted; the server must restart to use it.
 """
 
-from __future__ import annotations
-
 import statistics
 import threading
 from collections import deque

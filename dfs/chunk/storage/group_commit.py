@@ -5,8 +5,6 @@ has no overhead. Each waiter sleeps on its own lock and is woken once, when its 
 the leader. A condition variable would wake every waiter on each commit to contend for the lock and the GIL.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections import deque

@@ -17,8 +17,6 @@ An operator overrides a check by creating a file in the directory:
 - `adopt-disk`: this directory of another server takes the ID of the other directories, or a new one if there are none.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os
@@ -277,7 +275,7 @@ def is_copy(path: Path) -> bool:
     """Return whether `claim` would need `moved-here` in a data directory. May raise `OSError`."""
     try:
         identity = _read_identity(path)[0]
-    except (FileNotFoundError, msgspec.MsgspecError, ValueError, RecursionError):  # `claim` deals with these
+    except FileNotFoundError, msgspec.MsgspecError, ValueError, RecursionError:  # `claim` deals with these
         return False
     try:
         return _is_foreign_lock(file_handle(path / LOCK_FILE).hex(), identity)

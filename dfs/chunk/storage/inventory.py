@@ -1,7 +1,5 @@
 """Decides when to list a disk's directories, to notice replica files that something other than dfs has removed."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from typing import Final

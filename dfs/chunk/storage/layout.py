@@ -14,8 +14,6 @@ For example, the chunk `abc` with the handle 00 01 02 ... 0f is stored as these 
     eb bb 5d af                                       CRC32C of the list and the trailer
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass
 

@@ -6,8 +6,6 @@ The server presents the mark in every heartbeat. Masters whose history lacks it 
 The file is the JSON array `[epoch, count, time_ms]`, padded with spaces.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable, Iterable

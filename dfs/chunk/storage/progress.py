@@ -1,7 +1,5 @@
 """How far a starting chunk server has loaded its disks."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from typing import TypeVar

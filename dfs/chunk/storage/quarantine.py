@@ -5,8 +5,6 @@ blocks, so nothing here expires: a damaged replica is removed only on the leader
 operator.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import stat

@@ -22,8 +22,6 @@ A listing alone would give the inode number without lstat(2), but file systems r
 deleted and stored again could then be reported with its old length, and the leader deletes mismatched replicas.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import struct

@@ -3,8 +3,6 @@
 `FileStore` and the test double `MemoryStore` both implement the interface and pass tests/contract/test_chunk_store.py.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable, Mapping, Sequence

@@ -3,8 +3,6 @@
 A file's footer is read only if the disk's index has no matching record (dfs.chunk.storage.replica_index).
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

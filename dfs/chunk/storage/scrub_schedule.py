@@ -1,7 +1,5 @@
 """Decides how fast a disk is scrubbed, and whether its scrubbing is overdue. Pure."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -5,8 +5,6 @@ start of the previous one. The scrubber yields while the server is busy, for as 
 (dfs.chunk.storage.scrub_schedule). The design follows Swift's object auditor.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from bisect import bisect_right

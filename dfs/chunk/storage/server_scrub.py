@@ -1,7 +1,5 @@
 """The scrubbers of a chunk server: one for each disk, and their combined status."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from dfs.chunk.storage.disk import Disk

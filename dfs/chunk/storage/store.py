@@ -4,8 +4,6 @@ The shared, append-only files are called volumes. A damaged replica leaves the c
 where its good blocks are still served.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading
@@ -275,7 +273,7 @@ class FileStore:
             for entry in entries:
                 try:
                     writers.append(self._copy_to(target, entry))
-                except (ChunkCorrupt, ChunkNotFound, DiskFailed):
+                except ChunkCorrupt, ChunkNotFound, DiskFailed:
                     suspects.append(entry[0].handle)
             self.publish(writers)
         finally:

@@ -1,7 +1,5 @@
 """Page cache control: start writeback, mark pages dirty again, and load and drop clean pages."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import errno
@@ -19,7 +17,7 @@ _SYNC_FILE_RANGE_WRITE: Final = 2  # linux/fs.h: start, do not wait
 def _find(name: str, *arguments: type[ctypes.c_int | ctypes.c_int64 | ctypes.c_uint]) -> Callable[..., int] | None:
     try:
         function = getattr(ctypes.CDLL(None, use_errno=True), name)
-    except (OSError, AttributeError, TypeError):
+    except OSError, AttributeError, TypeError:
         return None  # not Linux: the final fsync writes all the data
     function.argtypes = arguments
     function.restype = ctypes.c_int

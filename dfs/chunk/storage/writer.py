@@ -5,8 +5,6 @@ is fsynced too. No repair is needed after a crash: files in `tmp/` were never ac
 either complete or fails its checksums.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

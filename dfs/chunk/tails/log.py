@@ -26,8 +26,6 @@ was copied along with its data directory.
 Reflinking the blocks of an append log into the replica (FICLONERANGE) instead would copy the data on ext4.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 import threading

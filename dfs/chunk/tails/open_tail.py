@@ -7,8 +7,6 @@ docs/internals/record-append.md.
 Appends stop before they use `disk_reserve`, because sealing the tail needs some of that space.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

@@ -4,8 +4,6 @@ The logic is deterministic and does no I/O: the same append requests produce the
 every server and after every restart.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 

@@ -12,8 +12,6 @@ Forwarding each batch while it arrives would give one appender at most half of a
 request before it assigns offsets, so the transfer to the head and the transfer down the chain would remain in series.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import threading

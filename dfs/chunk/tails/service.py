@@ -5,8 +5,6 @@ is writable only in the process that created it. A tail found on disk at startup
 fenced and sealed (docs/internals/record-append.md).
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import threading

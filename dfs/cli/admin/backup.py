@@ -1,7 +1,5 @@
 """The `admin backup` command."""
 
-from __future__ import annotations
-
 import click
 
 from dfs.cli import output

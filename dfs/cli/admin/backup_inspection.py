@@ -1,7 +1,5 @@
 """`admin backup --list` and `--verify`, which ask the chunk servers directly and so work without a leader."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path

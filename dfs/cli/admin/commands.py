@@ -3,8 +3,6 @@
 The subcommands for chunk servers, backups and recovery are in the admin_*.py modules.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final
 

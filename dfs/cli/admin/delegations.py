@@ -1,7 +1,5 @@
 """The command `admin delegations`."""
 
-from __future__ import annotations
-
 import click
 
 from dfs.cli import output

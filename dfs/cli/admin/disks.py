@@ -1,7 +1,5 @@
 """The `admin` subcommands that free space on chunk servers: `drain-disk` and `delete-strays`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from time import sleep
 from typing import Final

@@ -1,7 +1,5 @@
 """The `admin export` command."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The `admin` subcommands that add, remove and move masters."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Final
 

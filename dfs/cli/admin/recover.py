@@ -1,7 +1,5 @@
 """The `admin recover` command: list the copies of the metadata, and print the way back to the newest."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict
 from pathlib import Path

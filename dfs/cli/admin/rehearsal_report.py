@@ -1,7 +1,5 @@
 """The text and JSON output of a rehearsed restore (dfs.admin.local.backup_rehearsal)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Final
 

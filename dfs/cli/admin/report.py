@@ -1,7 +1,5 @@
 """The `admin report` command, modelled on `hdfs dfsadmin -report`."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The `admin restore` and `admin import` commands: give stopped masters the state of a backup or an export."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

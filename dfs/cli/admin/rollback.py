@@ -1,7 +1,5 @@
 """The `admin accept-rollback` command."""
 
-from __future__ import annotations
-
 import click
 from msgspec.structs import asdict
 

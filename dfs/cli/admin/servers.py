@@ -1,7 +1,5 @@
 """The `admin` subcommands for chunk servers: `decommission`, `maintenance`, `remove` and `balance`."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from typing import Final

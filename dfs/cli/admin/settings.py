@@ -1,7 +1,5 @@
 """The commands `admin settings save` and `admin settings apply`."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from collections import Counter

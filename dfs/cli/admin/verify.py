@@ -1,7 +1,5 @@
 """The output of `dfs admin masters --verify`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import asdict, replace
 

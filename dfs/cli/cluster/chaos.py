@@ -1,7 +1,5 @@
 """The `chaos` command: inject bounded faults into a cluster and check its guarantees."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable
 from pathlib import Path

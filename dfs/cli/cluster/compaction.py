@@ -1,7 +1,5 @@
 """How `status` shows the compactor's progress."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from dfs.cli.output import size_text

@@ -1,7 +1,5 @@
 """The `master` and `chunk` commands: run one daemon in the foreground, for systemd, containers and `dfs up`."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 The checks are in dfs.health.checks.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Which nodes accept plaintext, for `dfs admin finish-upgrade`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from dfs.admin.health_collector import TRANSPORT_TIMEOUT_S, node_addresses

@@ -1,7 +1,5 @@
 """The lines about erasure coding in `dfs status` and `dfs admin report`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from dfs.net.messages import ErasureStatus

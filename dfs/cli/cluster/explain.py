@@ -1,7 +1,5 @@
 """The `explain` command: describe the storage state of a path. `explanation.py` generates the text."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import click
@@ -41,7 +39,7 @@ def explain_command(cli: Cli, path: str, as_json: bool) -> None:
     chunks = None
     try:
         status = cli.client.stat(full)
-    except (NotFound, NotADirectory):
+    except NotFound, NotADirectory:
         earlier = _earlier(cli, full, found, None)
         state = "deleted" if earlier.trashed else "unknown"
         lines = explanation.explain_absent(full, earlier, facts)

@@ -3,8 +3,6 @@
 The leader schedules repairs (see `dfs.master.healing`). This module predicts them from the rules that it reports.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -7,8 +7,6 @@ is counted once per page. With --snapshots, each snapshot counts its chunks agai
 the chunk that the file uses, and `crc` covers the whole chunk.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import ChainMap
 from collections.abc import Iterable, Iterator, Sequence

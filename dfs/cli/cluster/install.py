@@ -1,7 +1,5 @@
 """The `init` and `install` commands: set up a cluster on several machines."""
 
-from __future__ import annotations
-
 import os
 import socket
 from pathlib import Path

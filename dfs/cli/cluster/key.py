@@ -1,7 +1,5 @@
 """The command `key`, which creates, lists, rotates and revokes access keys."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

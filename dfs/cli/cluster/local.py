@@ -1,7 +1,5 @@
 """The `up` and `down` commands: run a complete cluster on this machine."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -1,7 +1,5 @@
 """The `s3-check` command, which checks the keys of another S3 server before they are copied to the gateway."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import BinaryIO, Final
 

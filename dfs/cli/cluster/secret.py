@@ -1,7 +1,5 @@
 """The `secret` command, which rotates the cluster secret by editing the local secret file."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """The `status` command: query all masters and report the cluster's health as text or JSON."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from typing import Final

@@ -1,7 +1,5 @@
 """The `touch` and `setrep` commands."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import suppress

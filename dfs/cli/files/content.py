@@ -1,7 +1,5 @@
 """The `truncate`, `concat` and `compact` commands, which rearrange the extents of files."""
 
-from __future__ import annotations
-
 import click
 
 from dfs.cli import output

@@ -1,7 +1,5 @@
 """The `pwd`, `cd`, `mkdir` and `rmdir` commands. The remote current directory is stored in the user's settings."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import click

@@ -1,7 +1,5 @@
 """The command `find`: search trees by name, type, size and age."""
 
-from __future__ import annotations
-
 import fnmatch
 import re
 import time

@@ -1,7 +1,5 @@
 """The `ln` command: create hard and symbolic links."""
 
-from __future__ import annotations
-
 import contextlib
 
 import click

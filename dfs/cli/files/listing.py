@@ -1,7 +1,5 @@
 """The `ls` and `tree` commands."""
 
-from __future__ import annotations
-
 import shutil
 import stat
 import sys

@@ -1,7 +1,5 @@
 """The `lock` command: run a program while holding a cluster-wide file lock."""
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 from typing import Final

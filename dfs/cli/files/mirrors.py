@@ -1,7 +1,5 @@
 """The `snapshot mirrors` command."""
 
-from __future__ import annotations
-
 import click
 
 from dfs.cli import output

@@ -1,7 +1,5 @@
 """The commands `rm`, `cp` and `mv`."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

@@ -1,7 +1,5 @@
 """The `chmod`, `chown` and `chgrp` commands, with the mode and owner syntax of coreutils."""
 
-from __future__ import annotations
-
 import re
 import stat
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The commands `snapshot pull` and `snapshot promote`."""
 
-from __future__ import annotations
-
 import dataclasses
 import signal
 import sys
@@ -166,7 +164,7 @@ def _follow(cli: Cli, pull_once: Callable[[bool], mirror.PullResult], interval_s
                 if last_error:
                     report(cli.command, "the mirror is up to date again")
                 last_error = ""
-            except (ConfigError, Fenced, InvalidArgument):
+            except ConfigError, Fenced, InvalidArgument:
                 raise
             except DfsError as error:
                 if describe(error) != last_error:

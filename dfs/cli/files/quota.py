@@ -1,7 +1,5 @@
 """The command `quota`, and the columns that `count -q` adds."""
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Final
 

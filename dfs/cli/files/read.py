@@ -1,7 +1,5 @@
 """The `cat`, `head` and `tail` commands. They download only about as much data as they print."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Generator, Iterator

@@ -1,7 +1,5 @@
 """The `snapshot schedule` command."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import click

@@ -1,7 +1,5 @@
 """The `snapshot` command. Other commands read a snapshot's contents under DIRECTORY/.snapshot/NAME."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
@@ -283,7 +281,7 @@ def _relative(cli: Cli, directory: str, name: str, inner: str) -> str:
         return inner
     try:
         cli.client.lstat(cli.client.snapshots.path(directory, name) + inner)
-    except (NotFound, NotADirectory, LinkLoop):
+    except NotFound, NotADirectory, LinkLoop:
         for above in (directory, cli.client.realpath(directory)):
             if is_below(inner, above):
                 return inner.removeprefix(above)

@@ -1,7 +1,5 @@
 """The `stat`, `test` and `checksum` commands."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import stat
@@ -146,7 +144,7 @@ def test_command(cli: Cli, path: str, question: str | None) -> None:
     try:
         status = cli.client.stat(cli.resolve(path))
         status = without_versions(status, roots_in(cli, status)) if question == "s" else status
-    except (NotFound, NotADirectory):
+    except NotFound, NotADirectory:
         raise click.exceptions.Exit(exit_codes.EXIT_FAILED) from None
     except DfsError as error:
         code = max(exit_codes.EXIT_USAGE, exit_codes.exit_code_of(error))

@@ -1,7 +1,5 @@
 """The commands `undelete`, `trash` and `expunge`."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import suppress

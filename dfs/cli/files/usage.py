@@ -4,8 +4,6 @@ In `df`, a disk that several chunk servers of this machine share is counted once
 `chunks` and the rows from `garbage` on add up to USED.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The share of old file versions in the totals of directories, which include them although no listing shows them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import cache

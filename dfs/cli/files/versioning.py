@@ -1,7 +1,5 @@
 """The command `versions`."""
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Iterable, Iterator

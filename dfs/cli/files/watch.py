@@ -1,7 +1,5 @@
 """The command `watch`: print the files that change in a directory."""
 
-from __future__ import annotations
-
 import sys
 
 import click

@@ -1,7 +1,5 @@
 """The `getfattr` and `setfattr` commands, which use the text format of the Linux tools."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 import re
@@ -38,7 +36,7 @@ def typed_value(text: str) -> bytes:
             return bytes.fromhex(text[2:])
         if text[:2] in ("0s", "0S"):
             return base64.b64decode(text[2:], validate=True)
-    except (ValueError, binascii.Error):
+    except ValueError, binascii.Error:
         raise click.BadParameter(
             f"invalid hex or base64 value {text!r}; enclose it in double quotes if it is text"
         ) from None

@@ -1,7 +1,5 @@
 """The examples and the help topics that end the help of each command."""
 
-from __future__ import annotations
-
 from typing import Final
 
 # For each command, the purpose and the command line of each example. The most common use comes first.

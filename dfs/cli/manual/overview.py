@@ -1,7 +1,5 @@
 """The short help that `dfs` prints on a terminal. With the next prompt, it fits 24 lines of 80 columns."""
 
-from __future__ import annotations
-
 from typing import Final
 
 OVERVIEW: Final = """\

@@ -3,8 +3,6 @@
 rich.markdown is unsuitable: it wraps and pads code, which breaks copied commands, and truncates wide table cells.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

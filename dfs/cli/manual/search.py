@@ -1,7 +1,5 @@
 """The full-text search of `dfs help WORDS`: ranks the commands and the sections of all pages with BM25."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter

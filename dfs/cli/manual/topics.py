@@ -3,8 +3,6 @@
 A task page is named after its file (`undo`), and any other page after its directory and file (`reference/mount`).
 """
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The --bwlimit option of the transfer commands."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 

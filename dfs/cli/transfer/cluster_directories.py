@@ -3,8 +3,6 @@
 Uploading one would copy the cluster into itself, and downloading into one would destroy it, so transfers skip them.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable
 from itertools import accumulate, islice
@@ -53,7 +51,7 @@ def _own_mounts(cli: Cli, resolved: Path, *, with_unresponsive: bool = False) ->
                 is_own = mount.may_belong_to(cli.access()[0].cluster) and is_mount_of(
                     cli.client, mount.mount_point, mount.path
                 )
-            except (DfsError, OSError):  # an upload reports the error when it reaches the mount point
+            except DfsError, OSError:  # an upload reports the error when it reaches the mount point
                 is_own = with_unresponsive
             if is_own:
                 own.append((mount.mount_point, mount.path))

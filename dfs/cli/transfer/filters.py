@@ -1,7 +1,5 @@
 """The options --include, --exclude, --include-from and --exclude-from, which apply in command-line order."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

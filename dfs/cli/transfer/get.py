@@ -1,7 +1,5 @@
 """The `get` and `getmerge` commands: download files and trees. Targets are interpreted as in `cp`."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import nullcontext
 from functools import partial

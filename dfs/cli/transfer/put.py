@@ -1,7 +1,5 @@
 """The `put`, `moveFromLocal` and `append` commands. The target of `put` is interpreted as in `cp`."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

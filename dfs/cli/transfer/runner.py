@@ -1,7 +1,5 @@
 """The terminal side of the transfer commands: progress bar, failures and the final summary."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext

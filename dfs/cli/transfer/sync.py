@@ -1,7 +1,5 @@
 """The `sync` command: its options and operands, and the warnings about likely mistakes."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -1,7 +1,5 @@
 """Safety checks for local files that a command is about to write."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Administration of the masters: status, leadership transfer, finishing an upgrade, and checkpoints."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The client API for erasure policies."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Cluster health checks: list files with their replicas, verify replicas on their servers, and ping nodes."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -152,7 +150,7 @@ class Inspection(Caller):
                         if chunk.handle in handles
                         for index in chunk.replicas
                     }
-            except (NotFound, NotADirectory):
+            except NotFound, NotADirectory:
                 continue  # the file was deleted, and its chunks with it
         return listed
 

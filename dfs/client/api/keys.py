@@ -1,7 +1,5 @@
 """The client API for access keys."""
 
-from __future__ import annotations
-
 import builtins
 import secrets
 import time

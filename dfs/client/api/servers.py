@@ -1,7 +1,5 @@
 """Administration of chunk servers: decommissioning, maintenance, removal, balancing, disks and strays."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The client API for snapshots, and the comparison of two directory trees."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Iterator
 from contextlib import suppress

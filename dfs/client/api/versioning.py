@@ -1,7 +1,5 @@
 """The client API for versioned directories and earlier versions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from dfs import paths

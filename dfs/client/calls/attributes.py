@@ -3,8 +3,6 @@
 The masters store modes and owners but do not enforce permissions.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import stat

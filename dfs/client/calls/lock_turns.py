@@ -1,7 +1,5 @@
 """Tells the waiters of one client when their turn for a lock has come, which saves them the delay of the next poll."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence

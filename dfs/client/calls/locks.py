@@ -5,8 +5,6 @@ waiter polls with exponential backoff up to `PAUSE_MAX_S`, which keeps its place
 read on the masters; acquiring a lock is a Raft log entry.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import os
@@ -384,7 +382,7 @@ class LockCalls(AttributeCalls):
                 reply = self._locks.wait(lock, until_s - time.monotonic())
                 if reply.blocker is None and self._lockable(path).inode == inode:
                     break
-            except (ConnectionFailed, DeadlineExceeded, NoQuorum):  # an immediate unlock would time out too
+            except ConnectionFailed, DeadlineExceeded, NoQuorum:  # an immediate unlock would time out too
                 self._locks.owe(lock)
                 raise
             except BaseException:

@@ -1,7 +1,5 @@
 """The first changes of a daemon, which may start long before the chunk servers that the masters wait for."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from dfs.errors import NoQuorum, OutcomeUnknown, Overloaded

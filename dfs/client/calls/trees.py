@@ -10,8 +10,6 @@ A preserving copy can give a file an older modification time. Caches in dfs noti
 compare only times, such as `make`, can miss the change.
 """
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 import stat

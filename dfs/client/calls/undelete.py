@@ -1,7 +1,5 @@
 """Undelete of a directory whose entries were deleted one at a time, as S3 clients and `rm -r` on a mount do."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from dfs.errors import AccessDenied, AlreadyExists, DfsError, NotADirectory, NotFound
@@ -31,7 +29,7 @@ def undelete(
         return _restore_all(path, entries, restore, stat, on_entry) if entries else restore(path, 0)
     try:
         return restore(path, 0)
-    except (NotFound, AlreadyExists, AccessDenied):  # the last for the directory of an access key
+    except NotFound, AlreadyExists, AccessDenied:  # the last for the directory of an access key
         if not (entries := _visible_below(path, candidates)):
             raise
     return _restore_all(path, entries, restore, stat, on_entry)
@@ -55,7 +53,7 @@ def _restore_all(
     for entry in entries:
         try:
             restore(entry.path, entry.trash_id)
-        except (AlreadyExists, NotADirectory):
+        except AlreadyExists, NotADirectory:
             continue  # the name is in use again, so the entry stays in the trash
         except DfsError as error:
             if not restored_count:

@@ -1,7 +1,5 @@
 """An immediate comparison of the masters' states, as seen from a client."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence

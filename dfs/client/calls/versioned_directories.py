@@ -1,7 +1,5 @@
 """Find the versioned directories of a cluster, which may be too old to have any."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any, TypeAlias

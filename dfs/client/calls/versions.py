@@ -4,8 +4,6 @@ The masters look the path up in a whole page of snapshots or trash entries at on
 so the client asks for the path in each snapshot, and cannot tell what a deleted directory contains.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import defaultdict
 from collections.abc import Iterator

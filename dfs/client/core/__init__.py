@@ -3,8 +3,6 @@
 It is internal. `DfsClient`, `ObjectTree` and the mount each hold one, and add their own semantics on top of it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import threading

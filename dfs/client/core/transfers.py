@@ -1,7 +1,5 @@
 """The objects through which one client reads and writes file content. `Core` loads this module on first use."""
 
-from __future__ import annotations
-
 from dfs.client.appender import Appender, finish_appending
 from dfs.client.legacy.merging import InlineMerge
 from dfs.client.plan import ServerHealth

@@ -1,7 +1,5 @@
 """Fetch the differences that the masters compute, one page at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Protocol, TypeVar

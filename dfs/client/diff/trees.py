@@ -4,8 +4,6 @@ A `Differ` compares single directories. It is called with all pairs of one level
 depth of the changes. Paths are relative, and "" is the root.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence

@@ -4,8 +4,6 @@ The client rewrites a file's many small extents as a few large ones. Each commit
 read, so a concurrent writer wins and no lock is needed.
 """
 
-from __future__ import annotations
-
 import io
 from collections.abc import Container, Iterable
 from dataclasses import dataclass

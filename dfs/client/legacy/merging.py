@@ -4,8 +4,6 @@ These clusters limit the extents of a file. One commit merges at most one run of
 page of the extent list, so its cost does not depend on the size of the file. Holes are never filled.
 """
 
-from __future__ import annotations
-
 import io
 from collections.abc import Sequence
 from typing import Final

@@ -5,8 +5,6 @@ tree twice: once to total the live bytes of each chunk, and once to move files. 
 revision that was read, so a concurrent writer wins and no lock is needed.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The checksum algorithms of S3, for whole objects and for multipart objects."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 from collections.abc import Sequence

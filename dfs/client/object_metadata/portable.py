@@ -16,8 +16,6 @@ loses nothing. A value without `name` applies to any file. Trusting an equal siz
 content, but could serve an ETag for other bytes, and clients use the ETag to skip transfers.
 """
 
-from __future__ import annotations
-
 import hashlib
 import zlib
 from collections.abc import Callable

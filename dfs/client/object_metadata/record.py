@@ -4,8 +4,6 @@ All of it is in one extended attribute, which the masters remove whenever the fi
 attribute gets an ETag that is derived from its revision.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterable
@@ -71,7 +69,7 @@ def metadata_of(status: FileStatus) -> Metadata:
         if name == XATTR:
             try:
                 stored = _DECODER.decode(value)
-            except (msgspec.MsgspecError, UnicodeDecodeError):
+            except msgspec.MsgspecError, UnicodeDecodeError:
                 break
             if stored.size == size:
                 return stored

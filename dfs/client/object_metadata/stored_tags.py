@@ -4,8 +4,6 @@ The tags of an object are an extended attribute of their own, so changing them c
 gateway that does not know them still reads the object. The masters remove the attribute when the content changes.
 """
 
-from __future__ import annotations
-
 import unicodedata
 from collections.abc import Iterable
 from typing import Final, TypeAlias
@@ -34,7 +32,7 @@ def decode_tags(stored: bytes) -> Tags:
     """Return stored tags. Any client can set the attribute of an object, so an invalid one is ignored."""
     try:
         tags: Tags = _DECODER.decode(stored)
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         return ()
     return tags
 

@@ -5,8 +5,6 @@ if the cluster requires it. Chunk servers do not notice a revocation of the key 
 check for it.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import replace

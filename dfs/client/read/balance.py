@@ -13,8 +13,6 @@ otherwise overloaded disks would shorten the pieces, and get more seeks. With pi
 keeps hard disks busy for up to twice as long as one request would.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Sequence

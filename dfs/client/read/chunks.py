@@ -11,8 +11,6 @@ Small reads have a fast path, `ReplicaReader.read_range`, that makes the same ch
 are cold, fetching instructions takes longer than executing them.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time
@@ -367,7 +365,7 @@ class ReplicaReader:
             reading.server, before = server, reading.left
             try:
                 self._read_from(server, order[number + 1 :], reading)
-            except (errors.LocalFileError, KeyRefused):
+            except errors.LocalFileError, KeyRefused:
                 raise
             except DfsError as error:
                 reading.cancellation.check()

@@ -1,7 +1,5 @@
 """Ask a chunk server for the digests of ranges of a file. A CRC would be no proof of equality."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from dfs.client.plan import Decoder, Located

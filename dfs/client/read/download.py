@@ -1,7 +1,5 @@
 """Download a file or a range of it in parallel, never mixing data from two revisions."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator
@@ -458,7 +456,7 @@ def _write_stream(target: BinaryIO, piece: memoryview) -> None:
             if not count:  # None: a non-blocking stream is full
                 raise errors.LocalFileError("the target is a non-blocking stream that is full; use a blocking stream")
             piece = piece[count:]
-    except (BrokenPipeError, errors.LocalFileError):
+    except BrokenPipeError, errors.LocalFileError:
         raise  # a broken pipe is not a failure; the front end decides how to handle it
     except OSError as error:
         raise local_error(error, "write", getattr(target, "name", "stream")) from None

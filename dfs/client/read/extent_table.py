@@ -1,7 +1,5 @@
 """The cache of the extents of one revision, by file offset."""
 
-from __future__ import annotations
-
 import threading
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable

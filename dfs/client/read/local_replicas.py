@@ -8,8 +8,6 @@ descriptors are cached, a thread therefore checks them once a second and closes 
 server has closed its socket. It also reports the bytes that were read, which the server cannot see.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import os

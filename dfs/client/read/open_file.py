@@ -4,8 +4,6 @@ The reader sees the version that existed at open; later appends and replacements
 by byte range and cached. They are located again only if no known replica of a chunk can be read.
 """
 
-from __future__ import annotations
-
 import io
 import threading
 from collections.abc import Iterable, Sequence

@@ -7,8 +7,6 @@ whose handoffs and copies would cost as much as the network transfer.
 This is a fast path. Late or invalid replies fall back to `ReplicaReader.read`.
 """
 
-from __future__ import annotations
-
 import io
 import time
 from collections.abc import Callable, Iterator

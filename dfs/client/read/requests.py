@@ -3,8 +3,6 @@
 A read tracks the bytes it has verified, so that after a failure another replica can continue from that point.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from itertools import pairwise
 from typing import NamedTuple

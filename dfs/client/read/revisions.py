@@ -4,8 +4,6 @@ Masters below feature level 3 ignore the range and answer by extent index. The c
 nearest extent whose index it knows.
 """
 
-from __future__ import annotations
-
 import time
 from bisect import bisect_right
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Such a cluster issues the same inode numbers and revisions, so a client that hol
 master has an identity, it keeps it while it runs, so one check per connection is enough.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Final

@@ -6,8 +6,6 @@ the system-wide cluster.ini. A file in the current directory or in the settings 
 describe the same cluster (dfs.client.rpc.leftovers).
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Mapping
 from dataclasses import replace

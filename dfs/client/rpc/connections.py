@@ -4,8 +4,6 @@ A connection (`Channel`) is either in use by one thread or idle in the pool. Aft
 than returned, so that a late reply cannot be mistaken for the reply to the next request.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import threading
@@ -140,7 +138,7 @@ class ChannelPool:
                 break
             try:
                 channel = self._open(address, Deadline.after(timeout_s), False, verify, via)
-            except (ConnectionFailed, DeadlineExceeded):
+            except ConnectionFailed, DeadlineExceeded:
                 continue
             except DfsError:
                 if via:  # for example, the follower runs an older release

@@ -4,8 +4,6 @@ Each thread with a request needs a connection of its own. If hundreds connect at
 until all of them time out, and the retries then do the same.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator

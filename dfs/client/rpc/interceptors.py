@@ -7,8 +7,6 @@ An interceptor of `change` can make several mutations out of one, each with its 
 sees each mutation once, as it is transmitted, and sees an error as an `ErrorReply`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Protocol, TypeVar
 

@@ -4,8 +4,6 @@ The channel never searches for the leader and never retries. It connects to the 
 makes one attempt. If that yields no final answer, the caller repeats the request through `Masters`, in a thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import suppress

@@ -4,8 +4,6 @@ The daemons read the installed files, and administrators edit and rotate those. 
 would act on outdated settings, or change a file that nothing reads.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -57,7 +55,7 @@ def find_leftover(path: Path) -> Leftover | None:
         if _data_dirs(copy) != _data_dirs(parse_config(decode_text(text), system)):
             return None  # its data directories are relative, as for `dfs up`, so it cannot have been installed
         has_same_text = text == system.read_bytes()
-    except (OSError, ConfigError):  # the caller reports this when it loads the file
+    except OSError, ConfigError:  # the caller reports this when it loads the file
         return None
     installed = load_config(system)
     ours, theirs = _secrets(copy), _secrets(installed)
@@ -100,5 +98,5 @@ def _secrets(config: ClusterConfig) -> tuple[Secret, ...]:
     path = config.secret_file
     try:
         return parse_secrets(path.read_bytes(), path) if path.is_file() else ()
-    except (OSError, ConfigError):
+    except OSError, ConfigError:
         return ()

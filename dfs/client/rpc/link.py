@@ -22,8 +22,6 @@ A write restarts on other servers if it takes more than 15 seconds per MiB, prov
 last minute. On a slow uplink, a restart would only waste data.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

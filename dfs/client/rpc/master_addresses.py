@@ -7,8 +7,6 @@ Stored addresses are tried before configured ones, and cluster.ini and key files
 cannot write the file knows only the configured masters at each start.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

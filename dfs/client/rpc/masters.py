@@ -12,8 +12,6 @@ each result until the client acknowledges it, by sending a higher `first_unacked
 counts as finished, so the masters reject a delayed duplicate of it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading
@@ -304,7 +302,7 @@ class Masters:
                 break
             try:
                 return self.ask(address, message, reply, self._timeout(address, self._attempt_timeout_s, deadline))
-            except (DeadlineExceeded, ConnectionFailed):
+            except DeadlineExceeded, ConnectionFailed:
                 with self._lock:
                     self._unresponsive_until_s[address] = time.monotonic() + UNRESPONSIVE_S
                 if deadline.has_passed:

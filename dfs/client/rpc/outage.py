@@ -4,8 +4,6 @@ A refused connection proves that the network works and that no daemon is running
 other failure to connect may end when the network returns. A client that has reached its cluster waits for that.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from typing import Final

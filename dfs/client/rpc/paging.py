@@ -1,7 +1,5 @@
 """Fetch a listing from the masters, one page at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import TypeVar
 

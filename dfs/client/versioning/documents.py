@@ -1,7 +1,5 @@
 """The JSON documents of a version and of a restore, for `--json` and the dashboard. Their keys are stable."""
 
-from __future__ import annotations
-
 from dfs.client.calls.versions import Version
 from dfs.client.versioning.report import VersionsReport
 from dfs.documents import Json, fields, file_json, snapshot_json, trash_entry_json

@@ -1,7 +1,5 @@
 """Lock the current files of a versioned directory, and count those that need it."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor

@@ -3,8 +3,6 @@
 A symbolic link in the last component is never followed: it may have taken the name of the file that is wanted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import groupby
 
@@ -23,7 +21,7 @@ from dfs.rules.formatting import utc_time
 def entry_at(client: NamespaceCalls, path: str) -> FileStatus | None:
     try:
         return client.lstat(path)
-    except (NotFound, NotADirectory, LinkLoop):
+    except NotFound, NotADirectory, LinkLoop:
         return None
 
 
@@ -32,7 +30,7 @@ def resolved(client: NamespaceCalls, path: str) -> str:
     for above in reversed(paths.ancestry(path)[:-1]):
         try:
             return paths.normalise(f"{client.realpath(above)}/{path.removeprefix(above)}")
-        except (NotFound, NotADirectory, LinkLoop):
+        except NotFound, NotADirectory, LinkLoop:
             continue
         except AccessDenied:  # the parent of an access key's directory
             break

@@ -4,8 +4,6 @@ Outside its *gaps*, the history is exact (dfs.master.state.versions.timeline). I
 in a snapshot or in the trash provably had its name at that time. No name in a gap is ever known to be newer.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from stat import S_ISREG

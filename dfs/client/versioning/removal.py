@@ -1,7 +1,5 @@
 """Delete file versions and delete markers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from itertools import islice, takewhile

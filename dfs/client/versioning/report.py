@@ -1,7 +1,5 @@
 """The result of restoring or deleting many versions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field

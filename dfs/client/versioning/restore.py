@@ -1,7 +1,5 @@
 """Restore one version from a history, the trash or a snapshot."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from stat import S_ISREG

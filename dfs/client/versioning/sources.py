@@ -1,7 +1,5 @@
 """Read what the history, the snapshots and the trash have of a tree, for `PastTree` to decide."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial

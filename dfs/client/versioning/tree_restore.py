@@ -7,8 +7,6 @@ Newer entries are deleted first, which makes room in quotas. But each change of 
 expire, so a name that has the source of a renamed file changes only after that file has returned.
 """
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress

@@ -5,8 +5,6 @@ gap, as after a change of leader, and the whole tree is listed again. An entry c
 so, never because a request has failed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time

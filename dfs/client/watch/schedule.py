@@ -7,8 +7,6 @@ The feed omits record appends. It names the path at which a tail is opened, and 
 is sealed. If the opening is missed, as with a hard link outside the tree, the records are reported at the seal.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterator
 from itertools import islice

@@ -6,8 +6,6 @@ A file has changed if its inode, revision, size or modification time differs; pe
 Removals come first. When a file replaces a directory, the consumer has therefore removed all files below that path.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Final, Literal
 

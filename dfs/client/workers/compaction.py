@@ -1,7 +1,5 @@
 """The leader's compaction worker. It only copies data: the leader plans, allocates and commits."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The entry point of a worker: client code that the leader runs in a child process (dfs.master.children)."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

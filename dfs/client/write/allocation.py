@@ -8,8 +8,6 @@ Chunks belong to no file until the commit. The masters expire an upload that sen
 space of a killed client. A client that abandons a large upload reports that, so the space is freed immediately.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

@@ -9,8 +9,6 @@ A write has no overall deadline. A server that stalls is abandoned early enough 
 timeout. The first server reports the bytes that it receives slowly, because buffers hide them from the client.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import time

@@ -3,8 +3,6 @@
 A streamed chunk declares its length only when it ends, so it can end early. On a fast link, none does.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Lay out the content of small files in shared chunks, called packs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from dfs.net.parts import NewExtent

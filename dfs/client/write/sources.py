@@ -1,7 +1,5 @@
 """Validate and normalize the upload sources and download targets that callers pass."""
 
-from __future__ import annotations
-
 import io
 from os import PathLike
 from pathlib import Path

@@ -4,8 +4,6 @@ The data between the holes is concatenated and stored in full-size chunks, so ma
 small chunks. The extents of the commit put the holes back. Offsets and lengths are in bytes.
 """
 
-from __future__ import annotations
-
 import heapq
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence

@@ -3,8 +3,6 @@
 The chunks of an upload that stops before its commit are garbage collected (dfs.client.write.allocation).
 """
 
-from __future__ import annotations
-
 import io
 import time
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """The check of the metadata backups."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from dfs.health.codes import Code

@@ -1,7 +1,5 @@
 """The check of the S3 bucket settings that act as an access key."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Checks of the stored data: space for new chunks, live replicas and repair."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from dfs.config import ClusterConfig

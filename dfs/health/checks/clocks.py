@@ -1,7 +1,5 @@
 """Checks of time: skew between the machines' clocks, and a cluster time in the future."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from statistics import median

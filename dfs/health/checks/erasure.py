@@ -1,7 +1,5 @@
 """Checks of the erasure groups and of the conversion."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import reduce
 

@@ -1,7 +1,5 @@
 """The check of the cluster-wide limits that make writes fail in every directory (docs/reference/limits.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Checks of cluster.ini and this machine: layout, secret, disks, resource limits and memory."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Checks of the masters: quorum, membership, replication lag, checkpoints and free space."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The check of the directories that receive the snapshots of another cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from dfs.documents import mirror_age_s, mirror_state

@@ -1,7 +1,5 @@
 """The check for deferred changes of mounts that the masters have rejected."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from dfs.health.checks.state import time_text

@@ -1,7 +1,5 @@
 """Checks that apply to masters and chunk servers alike: reachability, versions, encryption and unexpected errors."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """The check of snapshot schedules."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

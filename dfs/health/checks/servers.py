@@ -1,7 +1,5 @@
 """Checks of the chunk servers: registration, heartbeats, reachability and disks."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import replace

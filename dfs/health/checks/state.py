@@ -7,8 +7,6 @@ new and empty although all data is intact. Importing an older export has the sam
 No hint advises deleting or replacing a data directory, because any of them may be the newest copy of the metadata.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import Final

@@ -1,7 +1,5 @@
 """The checks of versioned directories: their expiry and their locks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from dfs import paths

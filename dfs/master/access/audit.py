@@ -17,8 +17,6 @@ lines of its changes, which share its `call`. A master's denial of an HTTP reque
 reports it too. A wrong cluster secret fails in the handshake, and appears only in the daemon's log.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -5,8 +5,6 @@ decisive check is `authorize_caller`, which the handlers call when they read or 
 records changes and denials in the audit log.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable

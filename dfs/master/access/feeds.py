@@ -4,8 +4,6 @@ A change is assigned to feeds when it is applied. Changes elsewhere therefore ne
 nor wake its clients, nor displace its history.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections import defaultdict
 from collections.abc import Iterable, Iterator

@@ -4,8 +4,6 @@ Handlers build every reply as for a node. `restrict` then replaces the tokens an
 that share a chunk with the located files but do not belong to them. Paths and rights are checked elsewhere.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import Final, TypeVar
 

@@ -1,7 +1,5 @@
 """The handlers of the requests about access keys, and of the change feed, of which each key has its own."""
 
-from __future__ import annotations
-
 from dfs.errors import NotFound
 from dfs.master.access.control import AccessControl
 from dfs.master.component import Component

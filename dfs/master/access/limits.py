@@ -3,8 +3,6 @@
 The limits on sessions, locks, trash and files open for append are part of the replicated state instead.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Sized
 from dataclasses import dataclass, field

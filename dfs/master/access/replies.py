@@ -3,8 +3,6 @@
 dfs.master.access.grants does the same for tokens and chunk data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 

@@ -3,8 +3,6 @@
 They cover chunk servers (decommission, maintenance, removal, balancing) and masters (leadership transfer, checkpoints).
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """What the leader reports about the cluster: chunk servers, space, healing, backups and compaction."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from dfs.master.access.audit import AuditLog

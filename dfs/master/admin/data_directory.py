@@ -4,8 +4,6 @@ Each directory is installed atomically. Every master gets the same state at the 
 independently.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

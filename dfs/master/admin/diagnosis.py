@@ -4,8 +4,6 @@ Both run after a read barrier. Each page of a listing is a consistent snapshot a
 serve other requests between pages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache
 

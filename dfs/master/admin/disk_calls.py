@@ -1,7 +1,5 @@
 """The leader's calls to a chunk server about its disks and strays (dfs.net.messages.disks)."""
 
-from __future__ import annotations
-
 from typing import Final, TypeVar
 
 from dfs import errors

@@ -3,8 +3,6 @@
 The leader keeps no state for it, so the request can be repeated on any leader.
 """
 
-from __future__ import annotations
-
 from dfs import errors
 from dfs.master.admin.administration import ServerAdministration
 from dfs.master.admin.disk_calls import NOT_REACHED, DiskCalls

@@ -10,8 +10,6 @@ In a directory or file record, `tree` names the tree that has it, such as `live`
 `extents` are `[chunk, offset, length]`.
 """
 
-from __future__ import annotations
-
 import codecs
 import struct
 from collections import Counter

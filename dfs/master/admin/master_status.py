@@ -1,7 +1,5 @@
 """What one master reports about itself, whether or not it is the leader."""
 
-from __future__ import annotations
-
 import shutil
 
 import dfs
@@ -27,7 +25,7 @@ def disk_space(config: ClusterConfig, name: str) -> tuple[int, int]:
     """Return the capacity and the free bytes of the disk of a master's data directory, or zeros if they are unknown."""
     try:
         usage = shutil.disk_usage(config.master(name).data_dir)
-    except (ConfigError, OSError):
+    except ConfigError, OSError:
         return 0, 0
     return usage.total, usage.free
 

@@ -1,7 +1,5 @@
 """The handler of requests that add, remove, move and compare masters. The rules are in dfs.raft."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Final, Literal

@@ -1,7 +1,5 @@
 """Handle `MeasureSnapshots` in a forked child of the leader. dfs.master.admin.tasks runs the request as a task."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from itertools import accumulate

@@ -1,7 +1,5 @@
 """Summarize the state of a running master or of a data directory, for comparison with other copies."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

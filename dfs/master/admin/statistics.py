@@ -1,7 +1,5 @@
 """The leader's handler of `GetStatistics`."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass
 

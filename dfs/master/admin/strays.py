@@ -8,8 +8,6 @@ checks for doubts again, and orders the deletion. A stray without a garbage reco
 quarantine, may have to wait for the next backup.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

@@ -7,8 +7,6 @@ served directly.
 Tasks end with the leadership. The repeated request then starts them again on the new leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple

@@ -1,7 +1,5 @@
 """The leader's side of `dfs admin reset-time`: check that all clocks agree, then propose the reset."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

@@ -7,8 +7,6 @@ An upgrade is finished when every master has the new level on disk. A quorum is 
 version could still start on the disk of a master that missed the change, and would then wait for the others forever.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 

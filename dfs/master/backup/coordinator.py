@@ -7,8 +7,6 @@ hold new garbage, write the checkpoint, write the drafts, `StageBackup`, publish
 A damaged or missing copy is healed by taking a new backup, which needs no second code path and also releases the pin.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence

@@ -3,8 +3,6 @@
 The inventory is soft state. Each server is asked when it registers, and again periodically if it holds a backup.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

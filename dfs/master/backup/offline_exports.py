@@ -3,8 +3,6 @@
 The command leaves a request in the master's data directory, and the master sends it to the leader after it starts.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Final

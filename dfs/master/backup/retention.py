@@ -5,8 +5,6 @@ deleted. The column FULLY RESTORABLE therefore reflects only garbage collection;
 servers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from dfs.master.state.cluster.backups import Backups, KeptCopies

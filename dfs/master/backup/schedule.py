@@ -1,7 +1,5 @@
 """Decide when to take a metadata backup, where to store it, and when to release an export's pin. Pure."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass

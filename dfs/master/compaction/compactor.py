@@ -7,8 +7,6 @@ On a full cluster, only dead bytes are reclaimed, and the new chunks may use hal
 bytes exceed that space cannot be freed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

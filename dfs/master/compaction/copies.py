@@ -1,7 +1,5 @@
 """The files that were copied during a pass. Its plan does not repoint the copies, so it would duplicate their data."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Find the chunks to which erasure policies apply. Pure; it runs in a forked child of the leader."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 

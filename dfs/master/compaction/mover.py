@@ -4,8 +4,6 @@ The copy must survive the promised losses that its sources survive. If those are
 replicas for that, the copy gets an erasure group of its own before any file is repointed to it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Collection, Iterable, Sequence

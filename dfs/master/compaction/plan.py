@@ -9,8 +9,6 @@ replica then writes about 6.3 bytes for each byte of the application, and the fi
 13 KiB, whatever its size. Once the masters hold half of their limit of extents, more is rewritten to save memory.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator, Sequence

@@ -5,8 +5,6 @@ deleted trees and the snapshots. The set of roots that reach a vertex, its *hold
 down in topological order. Each vertex is thus examined once, however many snapshots share it.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache, reduce

@@ -3,8 +3,6 @@
 A record or a page of extents that several snapshots or copies share is examined once.
 """
 
-from __future__ import annotations
-
 import enum
 from array import array
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Compute the leader's trust in its state from the history marks and the search for newer copies."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from dfs.master.component import Component

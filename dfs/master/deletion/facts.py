@@ -1,7 +1,5 @@
 """Gather the facts for dfs.master.deletion.rule. This module has the only definition of a reliable server."""
 
-from __future__ import annotations
-
 from dfs.master.deletion.assessor import TrustAssessor
 from dfs.master.deletion.pins import Pins
 from dfs.master.deletion.rule import Facts, Form, Membership, is_stray

@@ -1,7 +1,5 @@
 """Choose the garbage whose deletion each chunk server should queue. Pure; the current time is an argument."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from itertools import islice

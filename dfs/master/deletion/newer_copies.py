@@ -6,8 +6,6 @@ backups that it finds on the chunk servers and the newer states of masters that 
 the older state, the leader deletes no chunk that was allocated before this incarnation began.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Collection, Iterable

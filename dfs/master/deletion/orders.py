@@ -1,7 +1,5 @@
 """Build the messages that make a chunk server delete data. No other module does, and each follows from `decide`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
 from typing import Final

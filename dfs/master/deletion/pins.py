@@ -6,8 +6,6 @@ replica can return. The state therefore lists such chunks, and while a checkpoin
 those losses.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter
 from collections.abc import Iterable, Iterator

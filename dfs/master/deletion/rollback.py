@@ -9,8 +9,6 @@ failure domain (`is_enough_to_start`). The setting is off by default, because ex
 before they start the servers.
 """
 
-from __future__ import annotations
-
 import os
 
 from dfs.errors import Conflict

@@ -4,8 +4,6 @@ A deletion needs one of two proofs. *Unreferenced:* no kept copy of the metadata
 enough reliable servers have them, and one verifies its replica first. Every other decision names why the copy stays.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The leader's table of surplus replicas in their grace period. Pure; the current time is an argument."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from functools import partial

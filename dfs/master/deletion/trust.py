@@ -1,7 +1,5 @@
 """The one value that says whether the masters' state may be wrong, and what the leader may do meanwhile. Pure."""
 
-from __future__ import annotations
-
 import enum
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Have a replica verified before a tail of the same chunk is deleted. For other copies, the chunk server does that."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Carry out one job: place its groups, have chunk servers compute and verify the parity, and commit the groups."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The leader's conversion task, which plans in a forked child and runs the jobs at a limited rate, and its status."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """Choose the homes of a new erasure group among a copyset, so that few data members are copied. Pure."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Sequence
 from itertools import islice

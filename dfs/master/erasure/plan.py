@@ -6,8 +6,6 @@ A group is *stale* if it must be replaced: a member was deleted, is ready to lea
 The survivors of a stale group join new groups, because returning to replicas needs space that a full cluster lacks.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence

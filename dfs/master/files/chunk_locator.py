@@ -3,8 +3,6 @@
 The caller is responsible for any read barrier that is needed before the state is read.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Collection, Iterable, Sized
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """The handlers of the requests that locate and allocate chunks."""
 
-from __future__ import annotations
-
 from dfs.master.component import Component
 from dfs.master.files.chunk_locator import ChunkLocator
 from dfs.master.leadership import Leadership

@@ -3,8 +3,6 @@
 Neither the question nor the ctimes are in the log or in the stored result of the call, so they need no feature level.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable
 
 from msgspec.structs import replace

@@ -4,8 +4,6 @@ A mount lists a directory of its subtrees before it defers a change there. Recor
 entry, but a new leader lacks the record. It therefore recalls the delegations that it did not grant.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Final
 

@@ -1,7 +1,5 @@
 """When the leader recalls directory delegations, and when it refuses new ones. This is soft state."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from dfs.errors import Conflict, NotEnoughServers

@@ -8,8 +8,6 @@ A chunk keeps its handle when it moves. Packing inline chunks into shared ones w
 and so conflict with concurrent changes to them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence

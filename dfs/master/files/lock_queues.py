@@ -14,8 +14,6 @@ A request yields to an earlier, present waiter that it conflicts with in these c
 A strict order would deadlock a program that takes a shared lock twice with a writer in between, which Linux does not.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter, OrderedDict

@@ -1,7 +1,5 @@
 """Keeps deleted files while a mount has them open."""
 
-from __future__ import annotations
-
 from dfs.errors import InvalidArgument, LimitExceeded, Unsupported
 from dfs.master.component import Component
 from dfs.master.leadership import Leadership

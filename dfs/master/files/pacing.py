@@ -3,8 +3,6 @@
 A master answers nothing while it applies a command. Short steps limit that delay, and pauses its frequency.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The handlers of the reads that stat, list and search the namespace."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from dfs.errors import RESOLVED_PATH, InvalidArgument, NotFound

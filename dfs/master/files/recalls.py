@@ -5,8 +5,6 @@ timeout affects only availability: a revoked mount is fenced by the replicated s
 (dfs.master.state.handlers.delegations and write_back).
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Sequence

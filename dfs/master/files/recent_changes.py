@@ -5,8 +5,6 @@ client that switches to another master, or falls too far behind, is notified of 
 (dfs.master.files.watches) gets only the changes of the inodes in it, and no other change ends its poll.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Iterator, Sequence

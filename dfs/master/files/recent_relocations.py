@@ -3,8 +3,6 @@
 This is not replicated state. Every master fills it from the commands that it applies, so it survives a leader change.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Container, Iterator
 from itertools import accumulate

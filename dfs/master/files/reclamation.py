@@ -9,8 +9,6 @@ data or the masters store it inline. Nothing expires early while a newer copy of
 declares its size can be refused in advance; any other can use up the key's trash and still fail.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

@@ -6,8 +6,6 @@ chunk map meanwhile: their replicas remain until garbage collection deletes them
 entry and delays no deletion, and a new leader does not have it (docs/internals/extents.md).
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import Final, NamedTuple
 
@@ -72,7 +70,7 @@ class RetainedExtents:
             file = regular_file(self._state.parts, message.path)
             if message.version and not self._state.parts.tails.is_prefix(file, message.version):
                 raise _changed(message, file.version)
-        except (Conflict, NotFound, NotADirectory, IsADirectory):
+        except Conflict, NotFound, NotADirectory, IsADirectory:
             key = message.path, message.version
             known = (self._retained.get(key) or self._renewable.get(key)) if message.takes_retained else None
             if known is None:

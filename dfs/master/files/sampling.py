@@ -4,8 +4,6 @@ The index of eligible servers is rebuilt once per heartbeat interval. Each sampl
 index never places a chunk on a server that has become ineligible.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from statistics import median_low
 

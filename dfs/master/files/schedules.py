@@ -1,7 +1,5 @@
 """The leader's task that runs snapshot schedules (dfs.master.state.handlers.schedule_commands)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from typing import Final, NamedTuple
@@ -70,7 +68,7 @@ class ScheduleTask:
         try:
             async with asyncio.timeout(2 * TASK_TIMEOUT_S):
                 reply = await self._tails.propose_sealed(command, Deadline.after(TASK_TIMEOUT_S))
-        except (NotLeader, NoQuorum, OutcomeUnknown):
+        except NotLeader, NoQuorum, OutcomeUnknown:
             raise
         except DfsError as error:
             return error.message

@@ -10,8 +10,6 @@ A request that arrives after its tail has filled is sent again to the next one. 
 other appenders need to fill a tail is therefore delayed until they slow down.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter
@@ -130,7 +128,7 @@ class TailCoordinator:
                     tail = None
                 try:
                     tail = tail or await self._begin(message, excluded, caller)
-                except (errors.NotFound, errors.NotADirectory, errors.IsADirectory):
+                except errors.NotFound, errors.NotADirectory, errors.IsADirectory:
                     if authorize_caller(self._state.parts, request, caller) == message:
                         raise  # otherwise the file has moved in the meantime
                 if tail is not None:
@@ -326,7 +324,7 @@ class TailCoordinator:
             creator = message.creator if self._state.level >= LEVEL_ATTRIBUTES else None
             begin = BeginTail(message.path, inode, revision, handle, made.servers, size_max, True, creator)
             await self._leadership.propose_or_raise(as_caller(caller, begin))
-        except (errors.Conflict, errors.TailOpen):
+        except errors.Conflict, errors.TailOpen:
             return None  # the file changed in the meantime, or another tail has reserved the room
         except errors.QuotaExceeded:
             left, where = self._state.parts.room_at(message.path)

@@ -1,7 +1,5 @@
 """Choose the trash entries of an access key that give way on a full cluster. Only reads the state."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field

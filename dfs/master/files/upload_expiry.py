@@ -1,7 +1,5 @@
 """The leader's task that deletes the unfinished uploads of `put` and `sync` which nobody has continued."""
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The leader's task that deletes the old file versions which their directories no longer keep."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from contextlib import suppress
 from itertools import islice

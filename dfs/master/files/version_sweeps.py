@@ -1,7 +1,5 @@
 """The leader's part of a sweep (dfs.master.state.versions.sweeps): propose its steps, one at a time."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

@@ -3,8 +3,6 @@
 A watch is only an optimization. A poll whose watch is unknown gets all changes, so any watch may be dropped or refused.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from typing import Final
 

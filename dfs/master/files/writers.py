@@ -5,8 +5,6 @@ that long; a new or paused leader restarts the count. Wall-clock time is not use
 the replicated state's clock passed its allocation time at least `KEEP_WITHIN_S` ago.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 

@@ -4,8 +4,6 @@ Utilization (`fill`) is a fraction, so servers with larger disks hold more. Garb
 deleted anyway.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from heapq import heapify, heappop, heappush

@@ -1,7 +1,5 @@
 """The background tasks and the soft state of healing, as one component of the master."""
 
-from __future__ import annotations
-
 import random
 from functools import partial
 

@@ -5,8 +5,6 @@ assess. Few sets also make it less likely that a given combination of failed ser
 Copysets, USENIX ATC 2013). The sets are windows on hash rings, so a server that joins or leaves changes only a few.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache

@@ -3,8 +3,6 @@
 A move is a copy followed by the removal of a surplus replica, as in balancing, so no chunk loses redundancy.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 

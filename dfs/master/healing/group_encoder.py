@@ -1,7 +1,5 @@
 """Have chunk servers compute and verify the parity of a new erasure group, for conversion and for compaction."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Container, Iterable, Mapping, Sequence

@@ -10,8 +10,6 @@ would take 2 bytes per byte instead of 2.5. But every group would get new parity
 a backup.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from functools import reduce

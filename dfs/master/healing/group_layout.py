@@ -1,7 +1,5 @@
 """Where the members of an erasure group can be read: for chunk servers that decode, and for their clients."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from dfs.master.servers.view import ClusterView, Liveness

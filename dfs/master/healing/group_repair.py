@@ -3,8 +3,6 @@
 A group has at most one copy in progress, so two of its members are never sent to the same server.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Cluster-wide totals of the health of erasure groups, in one step per shape. Pure."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 

@@ -7,8 +7,6 @@ cluster costs one step per replica set and nothing per chunk.
 The backlog cannot be a replicated table, because it depends on the liveness of the servers, which is not replicated.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence

@@ -5,8 +5,6 @@ leader keeps all of this in memory for one term only: a new leader plans again f
 the current time is an argument.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field, replace

@@ -6,8 +6,6 @@ threshold, so that a new, empty server is not flooded. In a large cluster, each 
 the servers (`DomainIndex`), so that the cost of placement does not grow with their number.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import TypeVar

@@ -8,8 +8,6 @@ only if the other servers are fewer than `replicas_min`, is chosen last for read
 replicas first. Paths between two chunk servers are not probed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """Applies dfs.rules.protection to the whole cluster, and to the open tails, which repair does not see."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
 from functools import reduce

@@ -5,8 +5,6 @@ the chunk is less urgent once that copy finishes. The target enforces its own ra
 is an argument.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field

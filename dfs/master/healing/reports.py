@@ -7,8 +7,6 @@ dfs.master.deletion). Replicas are classified by pure code in dfs.master.servers
 All state here is soft and lasts for one leadership term: a new leader asks every server to register and report again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import deque

@@ -10,8 +10,6 @@ That happens even with `compaction = no`. Coded files that ask for fewer than m 
 it, and m + 1 servers or a replica on each live one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

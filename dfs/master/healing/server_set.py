@@ -1,7 +1,5 @@
 """A snapshot of the chunk servers and their availability for replication, for the planners. Pure."""
 
-from __future__ import annotations
-
 import enum
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator

@@ -1,7 +1,5 @@
 """The leader's tasks that track the liveness of chunk servers, compare their reports, and collect their garbage."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache
 

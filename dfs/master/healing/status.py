@@ -1,7 +1,5 @@
 """Healing and balancing progress, as shown by `dfs status`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from dfs.master.healing.balance import plan_balance, spread_of

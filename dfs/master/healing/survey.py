@@ -5,8 +5,6 @@ step per set, whether it has one chunk or a million. Individual chunks are looke
 work.
 """
 
-from __future__ import annotations
-
 import enum
 from collections import Counter
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Applies the rule of dfs.master.servers.suspects on the leader, and tells Raft who is fit to lead."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from functools import partial

@@ -4,8 +4,6 @@ The tasks call the pure planners and queue copy and delete requests, which chunk
 (dfs.master.healing.reports). `Removal` removes a server from the replicated state in idempotent steps.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Keep background compaction away from the files that clients of earlier releases locate (see `HoldTable`)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable

@@ -6,8 +6,6 @@ latest in the second one that arrives afterwards (the first may have been assemb
 for two heartbeats and ignores replicas that heartbeats have mentioned in the meantime.
 """
 
-from __future__ import annotations
-
 import enum
 import struct
 from array import array

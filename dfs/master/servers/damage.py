@@ -4,8 +4,6 @@ A damaged replica is not in the chunk map, so it never counts toward a chunk's r
 still use its good blocks. The table lasts for one leadership term: a server reports it again after it registers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import islice
 

@@ -4,8 +4,6 @@ A delete request (an *order*) is pending until the server confirms it in `Heartb
 delay. Queuing a replica permits nothing: dfs.master.deletion decides when the order is due.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from itertools import islice

@@ -4,8 +4,6 @@ Real transfers can only clear a link or cast doubt on it, because a client influ
 checked with test transfers between the servers (dfs.chunk.replication.link_checks), and only those count against it.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping, Sequence

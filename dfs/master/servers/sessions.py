@@ -1,7 +1,5 @@
 """The leader's record of each chunk server process: how far its report has been compared with the chunk map. Pure."""
 
-from __future__ import annotations
-
 from collections import deque
 
 from dfs.master.servers.chunk_report import STALLED_AFTER_S, RecentChanges, ReportReceiver, ReportTally

@@ -1,7 +1,5 @@
 """The chunk servers that are loading their disks, and have not registered yet. Pure."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

@@ -9,8 +9,6 @@ Links are measured by the kernel (`TCP_INFO`). Every server of a chain runs at t
 durations of transfers would blame them all.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Chunk servers that have tried to register with the ID of another, as a cloned machine does. Pure."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The leader's table of the chunks that servers hold but that were not committed. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import islice
 

@@ -5,8 +5,6 @@ None of this is replicated. A new leader starts with an empty view and presumes 
 is pure; times are arguments, in seconds of one monotonic clock.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from collections.abc import Collection, Iterable

@@ -11,8 +11,6 @@ silently. A master therefore refuses a log entry or checkpoint with unknown cont
 fields that are empty are accepted, so that old and new releases can run together until the feature level is raised.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import msgspec

@@ -4,8 +4,6 @@ dfs.master.state.legacy.level1_errors renders the same arguments in the wording 
 reworded freely, as long as it keeps its arguments. The caller quotes paths with `dfs.paths.shown`.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from dfs.errors import Template

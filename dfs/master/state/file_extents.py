@@ -4,8 +4,6 @@ From feature level 3 on, a list that is created or changed is stored in pages if
 long flat list from an earlier level is converted by its first change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The root of an object tree, and the implicit directories below it (dfs.net.messages.objects)."""
 
-from __future__ import annotations
-
 from dfs.errors import MISSING_ROOT, InvalidArgument, NotADirectory, NotFound
 from dfs.master.state.parts import StateParts
 from dfs.master.state.tree.namespace import ResolvedPath
@@ -21,7 +19,7 @@ def require_root(parts: StateParts, path: str, root_depth: int) -> None:
     try:
         if isinstance(parts.find(root), Directory):
             return
-    except (NotFound, NotADirectory):
+    except NotFound, NotADirectory:
         pass
     raise NotFound(f"directory {shown(root)} does not exist", **{MISSING_ROOT: "yes"})
 

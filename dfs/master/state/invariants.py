@@ -1,7 +1,5 @@
 """The invariant check: each table's own invariants, and those that span trees and tables. It takes O(state) time."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator
 

@@ -3,8 +3,6 @@
 The container also has the limits and the background work that involve several tables.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any, Final, TypeVarTuple
 

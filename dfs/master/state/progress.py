@@ -1,7 +1,5 @@
 """The tables that store the progress of two long-running jobs: the inode index build and a snapshot restore."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final, Protocol
 

@@ -21,8 +21,6 @@ To add a table, follow the example of dfs/master/state/legacy/holds.py:
 Once a table is released, its tag, position and size estimates never change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """Immutable values that queries of the replicated state return to the rest of the master."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Notices from the ctime of a directory that another client has changed it before a call of this mount. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from dfs.mount.cache.nodes import Node, Nodes

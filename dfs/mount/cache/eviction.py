@@ -3,8 +3,6 @@
 A node is removed only when the kernel forgets it, so an inode that is in use stays, whatever the limit.
 """
 
-from __future__ import annotations
-
 import errno
 import threading
 import time

@@ -20,8 +20,6 @@ keep their revisions until the feed is back, so that programs can read and write
 Times are those of `time.monotonic`.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from typing import Final, Protocol

@@ -4,8 +4,6 @@ An inode is registered after a reply about it has arrived, and the feed may have
 registration therefore names a position in the feed that precedes the request, and the leader replays from there.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -10,8 +10,6 @@ a write, the reply to SETATTR, O_TRUNC, and the updates of `dfs.mount.data.page_
   meanwhile. Opens by overlayfs and fanotify are not always retried, so only another client's change may cause that.
 """
 
-from __future__ import annotations
-
 import math
 from contextlib import AbstractContextManager
 from typing import Final

@@ -11,8 +11,6 @@ File handles contain node IDs, so an ID never refers to two files, even across m
 inode number. The two kinds above, and all nodes before feature level 3, get a random ID that ends with the node.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import threading

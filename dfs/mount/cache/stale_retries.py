@@ -4,8 +4,6 @@ The kernel retries only once, in the same thread, so the retry must not fail wit
 daemon crash, because each refusal is in the handover state.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The kernel has one notification for this, `FUSE_NOTIFY_INC_EPOCH`, but it discar
 That detaches the mounts below this one. So each node needs its own notifications.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

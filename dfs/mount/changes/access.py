@@ -4,8 +4,6 @@ Such a change is stored before its call returns, because a delayed one could und
 file's earlier writes are committed first or with it, so that it grants no access to bytes that they have replaced.
 """
 
-from __future__ import annotations
-
 import stat
 
 from dfs.net.attributes import CAPABILITY, SET_IDS

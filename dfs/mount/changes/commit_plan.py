@@ -9,8 +9,6 @@ A gap is sent in one of three ways:
 A call with a filled gap or a hole would overwrite the data of another client, so it is valid for only one revision.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 

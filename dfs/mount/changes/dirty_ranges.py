@@ -4,8 +4,6 @@ An unwritten byte comes from the base content if it lies below `kept`, and is ze
 extending the file by a truncation or by a write past its end.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator

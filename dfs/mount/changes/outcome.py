@@ -1,7 +1,5 @@
 """Decides what becomes of the uncommitted changes of a file. No I/O."""
 
-from __future__ import annotations
-
 import enum
 from bisect import bisect_left
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Stores the parts of one call in as few chunks as possible, and lists the extents that they form."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Final
 

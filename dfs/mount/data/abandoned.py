@@ -4,8 +4,6 @@ The next fsync on a descriptor that has not written, as by `sync FILE`, therefor
 warns until then, or until this mount empties the file.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterable
 from typing import NamedTuple

@@ -7,8 +7,6 @@ write ends with a shorter request, with any other request of its thread, or afte
 A request has at most 256 pages, so a `writev` stays in one piece only if its buffers span no more than that.
 """
 
-from __future__ import annotations
-
 import mmap
 import threading
 import time

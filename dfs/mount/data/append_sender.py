@@ -1,7 +1,5 @@
 """Commits the O_APPEND data of one open file, as new extents or as a record."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import suppress

@@ -8,8 +8,6 @@ file also remembers the serial number of the tail of its last record, and asks t
 restore can follow that check, so a new appender passes the number to `OpenTail` as a precondition.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import OrderedDict

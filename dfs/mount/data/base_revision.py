@@ -1,7 +1,5 @@
 """Tells whether a restore or a rejection has lost the base revision of an open file, and saves what depends on it."""
 
-from __future__ import annotations
-
 from dfs import paths
 from dfs.mount.cache.nodes import Node
 from dfs.mount.changes.dirty_ranges import DirtyRanges

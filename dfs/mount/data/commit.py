@@ -14,8 +14,6 @@ kernel sends scattered pages in many requests and does not mark the last, so 2,0
 entries instead of two.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 import stat

@@ -17,8 +17,6 @@ invariants:
 6. A change of access is never queued (dfs.mount.changes.access).
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -543,7 +541,7 @@ class Content:
         if status.size and revision_of(status) > revision_of(self._layers.base):
             try:
                 self.commit()
-            except (DiskFull, NotEnoughServers, QuotaExceeded):  # a program may truncate what cannot be stored
+            except DiskFull, NotEnoughServers, QuotaExceeded:  # a program may truncate what cannot be stored
                 if size >= self.size:
                     raise
             self.take_in(status)  # also after an error: a replayed commit returns an earlier revision

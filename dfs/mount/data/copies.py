@@ -4,8 +4,6 @@ The copy goes to the trash, or else to the local disk. If both refuse it, it wai
 so that the file itself can be used again.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from contextlib import suppress

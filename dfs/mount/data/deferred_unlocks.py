@@ -1,7 +1,5 @@
 """Unlocks that wait because the commit of their file has failed: a retry must not overwrite the next holder's data."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple

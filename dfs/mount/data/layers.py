@@ -12,8 +12,6 @@ queued a mode and an owner. `is_dirty` decides whether the file needs a commit. 
 a file with only a queued ctime behaves like a clean one.
 """
 
-from __future__ import annotations
-
 import stat
 import threading
 import time

@@ -1,7 +1,5 @@
 """The memory that all open files of a mount share: the budget for dirty data, and the buffers for reads."""
 
-from __future__ import annotations
-
 import threading
 from collections import OrderedDict
 from typing import Final, NamedTuple

@@ -9,8 +9,6 @@ The masters remove S3 metadata at each change of the content, but programs need 
 - rsync and editors set it on a temporary file. A value that is inactive there is judged again when the file is renamed.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -6,8 +6,6 @@ the pages or drops them. In between, a background task does so after each event 
 confirms or updates the size that the kernel has cached.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor

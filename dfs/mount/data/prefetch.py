@@ -7,8 +7,6 @@ A prefetched status is as valid as any cached one: until this mount or the chang
 data belong to a revision, which is immutable. After any error, files are opened and read one at a time.
 """
 
-from __future__ import annotations
-
 import contextlib
 import stat
 import threading

@@ -1,7 +1,5 @@
 """Reads the committed bytes of an open file, and finds its holes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial

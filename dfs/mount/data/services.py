@@ -1,7 +1,5 @@
 """What all open files of a mount share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import Executor
 from dataclasses import dataclass, field

@@ -10,8 +10,6 @@ A path resolution is recognized by `link_path_walk` in the caller's /proc/PID/st
 the initial user namespace. Without it, the order is certain only for the thread that made the change.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from contextlib import suppress

@@ -8,8 +8,6 @@ come from /proc too, and a process that is not visible is an unknown user withou
 differ from the IDs of inodes if the caller uses an ID-mapped mount; see `_host_id`.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import stat

@@ -1,7 +1,5 @@
 """Maps the cluster's errors to errno values. An error that is not listed here supplies its own."""
 
-from __future__ import annotations
-
 import errno
 from typing import Final
 

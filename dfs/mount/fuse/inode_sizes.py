@@ -6,8 +6,6 @@ Replies cannot lower the size safely. Holding back WRITE replies until a short R
 that a write keeps locked. Failing an overtaken READ would give programs EIO, because the kernel retries only readahead.
 """
 
-from __future__ import annotations
-
 import errno
 import mmap
 import os

@@ -4,8 +4,6 @@ A dentry invalidation blocks until the requests that hold the directory's lock a
 call to the masters. Each directory therefore has its own queue, and no request handler sends one itself.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

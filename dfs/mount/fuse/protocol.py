@@ -9,8 +9,6 @@ FUSE_ASYNC_DIO is not requested, because the kernel keeps the pages that were re
 therefore returns only when its request is complete.
 """
 
-from __future__ import annotations
-
 import enum
 import struct
 from collections.abc import Callable, Sequence

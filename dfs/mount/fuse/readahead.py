@@ -4,8 +4,6 @@ The kernel reads one to two windows beyond a large random read. On a link of 100
 a third of the transfers.
 """
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 from typing import Final

@@ -4,8 +4,6 @@ Arming and disarming surround every handler, so they call libc without releasing
 only once the handler blocks or has finished.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import select

@@ -7,8 +7,6 @@ is vacant. A handler may therefore block in any way, without announcing it.
 Invariants: the standby is armed exactly while the role is vacant, and work is queued only while no thread is idle.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Handlers for SETATTR and for extended attributes."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -4,8 +4,6 @@ Release 0.4 did not list `user.dfs.s3`. A program that removes all listed attrib
 must still succeed, find the attribute gone, and leave the metadata. The removal therefore applies only to its view.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import OrderedDict, deque

@@ -4,8 +4,6 @@ A handle contains a node ID. If the kernel no longer has that inode, it looks up
 reaches a directory that it knows. `Conflict` becomes ESTALE.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from dfs import errors, paths

@@ -1,7 +1,5 @@
 """Handlers for the data of open files: read, write, truncate, fallocate, lseek and copy."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -7,8 +7,6 @@ open file description (OFD) locks end at RELEASE, which does not name the owner 
 RELEASE is asynchronous: `close` returns before the daemon has seen it. `await_release` covers that gap.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

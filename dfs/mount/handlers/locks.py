@@ -6,8 +6,6 @@ revalidates the file after it acquires one. If that commit fails, the unlock is 
 size of the file, which blocks on running requests and therefore must not happen in a request thread.
 """
 
-from __future__ import annotations
-
 import errno
 import threading
 import time

@@ -7,8 +7,6 @@ The feed is asynchronous, so no cache may answer that a name does not exist, exc
 each such lookup, and dfs.mount.handlers.stale_paths checks that it was made in the right directory.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

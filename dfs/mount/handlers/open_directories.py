@@ -3,8 +3,6 @@
 The kernel caches listings only with `nocto`. It would also answer from that cache after `rewinddir`, without a request.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import itertools

@@ -1,7 +1,5 @@
 """The table of open files, and the handlers that open, commit and close them. `file_io` reads and writes them."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

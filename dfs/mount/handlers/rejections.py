@@ -1,7 +1,5 @@
 """Reports rejected deferred changes with EIO: before a request that could build on them, and after one that syncs."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial

@@ -17,8 +17,6 @@ Refusals are in the handover state, so that the next daemon recognizes a retry. 
 the directory moves again during the system call.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -6,8 +6,6 @@ recorded reply, or are resent under their original call ID, for which the master
 daemon does this after a commit whose outcome is unknown.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import defaultdict
 from collections.abc import Iterable, Iterator

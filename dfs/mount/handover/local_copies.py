@@ -1,7 +1,5 @@
 """Keeps uncommitted data on the local disk if it can be neither applied nor stored in the trash."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

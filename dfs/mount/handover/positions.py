@@ -8,8 +8,6 @@ Offsets have 63 bits, so a 32-bit program needs large file support. An offset wh
 directory gives EIO.
 """
 
-from __future__ import annotations
-
 import struct
 import threading
 from collections import OrderedDict

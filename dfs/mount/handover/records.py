@@ -8,8 +8,6 @@ successor depends on are therefore updated by a single store: a slot's size clas
 length and `extra` of an existing record.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import struct

@@ -5,8 +5,6 @@ without compression: one line with the task of the mount, followed by the record
 its directory from the start.
 """
 
-from __future__ import annotations
-
 import fcntl
 import glob
 import gzip

@@ -4,8 +4,6 @@ The record kinds and the structs are a compatibility surface: a running mount is
 a later release. Fields may only be appended.
 """
 
-from __future__ import annotations
-
 import os
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -4,8 +4,6 @@ The call is replayed under its call ID before any other commit of its files, and
 has taken its result. A file that it did not commit is committed individually.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from typing import NamedTuple

@@ -13,8 +13,6 @@ passes them through once `KeepOpen` has succeeded. Until then it does the follow
 An open file that another client deletes, or whose move the masters have forgotten, fails with `ESTALE`.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, nullcontext

@@ -1,7 +1,5 @@
 """What one commit of an open file consists of."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from dfs.mount.changes.dirty_ranges import DirtyRanges

@@ -1,7 +1,5 @@
 """The cluster operations that a mount needs, and the interceptors through which its requests pass."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Stores the changes of open files in chunks, and commits them on top of the concurrent changes of other clients."""
 
-from __future__ import annotations
-
 import contextlib
 import stat
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -321,7 +319,7 @@ class Committer:
         for sent in self._unreplayed(m.WriteRange):
             try:
                 status = self._resend(sent, target.path)
-            except (errors.Conflict, errors.LimitExceeded):  # a later call may have written the range instead
+            except errors.Conflict, errors.LimitExceeded:  # a later call may have written the range instead
                 done = Committed(done.status, is_alone=False)
             else:
                 done = Committed(status, done.is_alone and sent.version == done.status.version)

@@ -1,7 +1,5 @@
 """Asks the masters for the ctimes of the directories in which the mount makes a call."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Final
 

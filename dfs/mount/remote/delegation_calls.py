@@ -1,7 +1,5 @@
 """The requests about lock delegations, and the fencing token on the other mutations of a mount."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Final

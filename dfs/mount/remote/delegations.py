@@ -14,8 +14,6 @@ ID as a fencing token. After a revocation the masters reject those mutations. Th
 the lost locks are released, and then discards the dirty data that may have been written under them.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -5,8 +5,6 @@ handle has its own secret, and keeps it in memory only. A change without one, as
 at worst a needless version.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -10,8 +10,6 @@ changes are not fenced, because it cannot tell which calls a lock protects. A lo
 file is unchanged, because a lock file protects other files.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Decides how long the allocation of a chunk waits on a full cluster, which is seldom the timeout."""
 
-from __future__ import annotations
-
 import math
 import time
 from typing import Final, TypeVar

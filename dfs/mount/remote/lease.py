@@ -3,8 +3,6 @@
 A second report, under an ID of the mount, names the files that the masters *retain* if the mount then falls silent.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Collection, Iterable

@@ -6,8 +6,6 @@ written since the restore. The masters then know, because they have skipped all 
 Records in an open tail have no revision yet. The tail's serial number, from the same counter, stands for them.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from dfs.client.core import Core

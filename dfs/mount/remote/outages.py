@@ -9,8 +9,6 @@ later. A mutation in flight still fails with ETIMEDOUT once the masters may have
 outcome is then unknown. dfs.mount.interrupts decides which signals end a wait.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -6,8 +6,6 @@ first. A truncation without data falls back to comparing extents. In any other c
 wrong guess would keep old bytes or overwrite an append.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from dfs import errors

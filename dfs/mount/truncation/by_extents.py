@@ -3,8 +3,6 @@
 From that level on, it only serves a file whose edits the masters have dropped, or that has too many.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterator, Sequence
 

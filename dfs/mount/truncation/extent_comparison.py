@@ -5,8 +5,6 @@ since. Chunks are immutable, so comparing two extent lists tells the two apart. 
 meanwhile must first be traced back to their old chunks (`TraceExtents`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

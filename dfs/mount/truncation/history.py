@@ -1,7 +1,5 @@
 """The truncations and failed commits that the next commit of an open file must take into account. No I/O."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from dfs.mount.truncation.layout import Layout

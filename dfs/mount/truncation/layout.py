@@ -1,7 +1,5 @@
 """The extents of one revision of a file, as recorded for a delayed truncation. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

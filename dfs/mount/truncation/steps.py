@@ -3,8 +3,6 @@
 `by_edits` commits it, or `by_extents` before feature level 5.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from typing import NamedTuple

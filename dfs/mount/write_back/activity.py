@@ -1,7 +1,5 @@
 """Decides when a directory changes often enough for a delegation, which costs two Raft entries. No I/O."""
 
-from __future__ import annotations
-
 from typing import Final
 
 ACQUIRE_AFTER_CHANGES: Final = 3  # in one directory, each within `WINDOW_S` of the one before

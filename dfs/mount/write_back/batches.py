@@ -4,8 +4,6 @@ The data normally goes to the chunk servers. If they are full or down, it goes t
 the programs were told that it is written, and no later change, not even a deletion, may overtake it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The mount's side of one delegate ID: its subtrees, its allowance, its lease, and the times of its changes."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """A Bloom filter of directory entries, in a fixed amount of memory. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Limits the queue by the time that it takes to send, so that a recall is answered soon on any link. No I/O."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from dfs.rules.small_data import MOUNT_PACKED_SIZE_MAX, PACK_SIZE

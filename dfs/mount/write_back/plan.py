@@ -3,8 +3,6 @@
 Only a certain success is computed here. Anything else raises `Undecided`, so every error comes from the masters.
 """
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple

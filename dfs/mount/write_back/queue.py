@@ -4,8 +4,6 @@ They are in the handover state. A change has an index, and exists once the recor
 call journal's record of its reply takes effect at the same instant, so a resent request is never applied twice.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from itertools import islice
 from typing import Final

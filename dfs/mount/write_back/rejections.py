@@ -5,8 +5,6 @@ removes that mark (dfs.mount.handlers.rejections). The daemon's own work never r
 writers has a mark, its dirty data may depend on a rejected change, and is saved in the trash instead of committed.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterable, Sequence
 from typing import Final, TypeAlias

@@ -10,8 +10,6 @@ losing one lock would reject the later changes of all programs. A delegation cov
 `chmod -R` need no Raft entry per directory.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -281,9 +279,9 @@ class Router(Interceptor):
             try:
                 load = replace(request, under=delegate.note.id)
                 found: m.Message | None = self._ask(load, reply, deadline, is_patient=False)
-            except (errors.NotFound, errors.NotADirectory):
+            except errors.NotFound, errors.NotADirectory:
                 found = None
-            except (errors.InvalidName, errors.Overloaded):  # the latter if the delegation is being recalled
+            except errors.InvalidName, errors.Overloaded:  # the latter if the delegation is being recalled
                 return None
             with sender.lock:
                 if delegate.view.generation == generation and not self._direct_count:

@@ -4,8 +4,6 @@ A delegate has two threads: one sends, and one waits for recalls. Neither needs 
 while it waits for the masters. A successor sends the queue of its predecessor, and then returns its delegations.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Callable, Sequence

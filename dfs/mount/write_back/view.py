@@ -8,8 +8,6 @@ To create an entry, the view must know that its name is free. For a large direct
 the memory for all of its entries.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterable
 from typing import Final

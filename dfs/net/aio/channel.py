@@ -4,8 +4,6 @@ A `FrameConnection` handles frames without payloads. It parses incoming frames, 
 iteration, and closes a stalled connection. It must be used from a single event loop, which may be uvloop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,7 +1,5 @@
 """Stops an asyncio server without leaking the connections that it is accepting."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

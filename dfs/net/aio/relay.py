@@ -1,7 +1,5 @@
 """Copies bytes in both directions between an accepted connection and another node, without interpreting them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

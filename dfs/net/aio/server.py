@@ -4,8 +4,6 @@ It rejects frames with payloads and discards the payloads. It must be used from 
 uvloop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

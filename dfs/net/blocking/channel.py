@@ -4,8 +4,6 @@ A channel is broken after an error, and while a payload is only partly sent or r
 for another call.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -4,8 +4,6 @@ Unauthenticated connections have their own limit. When it is reached, the oldest
 unauthenticated peers cannot lock out legitimate ones.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading
@@ -72,7 +70,7 @@ class Listener:
         """
         try:
             sock = self._socket.accept()[0]
-        except (TimeoutError, ConnectionAbortedError, InterruptedError):
+        except TimeoutError, ConnectionAbortedError, InterruptedError:
             return None
         try:
             return self.stream_type(sock, peer_text(sock))

@@ -7,8 +7,6 @@ behind, and path length limits do not apply. A client in another network namespa
 connect, and falls back to TCP.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket
@@ -122,7 +120,7 @@ class LocalChannel(Channel):
         try:
             sock.settimeout(deadline.check(f"connecting to {address}"))
             sock.connect(_name(server_id))
-        except (TimeoutError, BlockingIOError):
+        except TimeoutError, BlockingIOError:
             sock.close()
             raise ConnectionFailed(f"{address} has too many pending connections", address=address) from None
         except OSError as error:

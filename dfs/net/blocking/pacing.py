@@ -7,8 +7,6 @@ has the whole rate, so that requests do not queue behind a download, nor replies
 A proxy such as `ssh -D` fills its own buffer at the link's speed, so a download through one begins with a burst.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import socket

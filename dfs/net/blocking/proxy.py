@@ -1,7 +1,5 @@
 """Connections through a SOCKS5 proxy, such as that of `ssh -D`. The proxy resolves the host names of the nodes."""
 
-from __future__ import annotations
-
 import socket
 
 from python_socks import ProxyConnectionError, ProxyError, ProxyTimeoutError, ProxyType

@@ -5,8 +5,6 @@ to a fraction of the remaining time if that is shorter. A typical call therefore
 Each incomplete transfer is reported to its deadline, so that a `StallTimeout` expires only if no byte moves.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import math

@@ -3,8 +3,6 @@
 `ssl.SSLSocket` is unsuitable, because it retries when SO_RCVTIMEO or SO_SNDTIMEO expires.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Sequence
 from typing import Any, Final

@@ -3,8 +3,6 @@
 Neither is written to the Raft log, so they need no feature level. An older master answers `unsupported`.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from dfs.net.messages.base import Message, Mutation, message

@@ -4,8 +4,6 @@ Every request to a chunk server carries a token with `Rights.SEAL` for `BACKUPS_
 to a client, so only a holder of the cluster secret can list, read or change backups. All requests are idempotent.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from dfs.net.messages.base import Message, message

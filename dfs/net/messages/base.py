@@ -4,8 +4,6 @@ A header is a msgpack array of the message's fields in order. A new field is add
 adjacent releases remain compatible.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any, ClassVar, Final, TypeVar
 

@@ -1,7 +1,5 @@
 """How a mount commits small files with few round trips: several in one request, or with their data inline."""
 
-from __future__ import annotations
-
 from dfs.net import parts as p
 from dfs.net.messages.base import message
 from dfs.net.messages.names import CommitMany, CommitManyReply

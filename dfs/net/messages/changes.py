@@ -1,7 +1,5 @@
 """The change feed, which a caching client such as a mount polls to invalidate its metadata cache."""
 
-from __future__ import annotations
-
 from dfs.net.messages.base import Message, message
 from dfs.rules.ids import SessionId
 

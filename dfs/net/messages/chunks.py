@@ -3,8 +3,6 @@
 Sizes are in bytes.
 """
 
-from __future__ import annotations
-
 from hashlib import sha256
 from typing import Final
 

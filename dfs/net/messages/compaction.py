@@ -1,7 +1,5 @@
 """Requests to the leader's compactor (docs/internals/extents.md). They need feature level 3."""
 
-from __future__ import annotations
-
 from dfs.net.messages.base import Message, message
 from dfs.net.messages.relocations import TRACED_EXTENTS_MAX, ChunkSpan, TracedExtents, TraceExtents  # noqa: F401 - release 0.4 defines them here
 from dfs.net.parts import Part

@@ -5,8 +5,6 @@ fencing token (`CallId.fence`). A revocation makes the ID invalid for good. From
 still return its other delegations.
 """
 
-from __future__ import annotations
-
 from dfs.net import parts as p
 from dfs.net.messages.base import Message, Mutation, message
 

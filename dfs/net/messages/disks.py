@@ -4,8 +4,6 @@ An administrator sends a request to the leader, which checks it and calls the ch
 with `Rights.SEAL` for `DISKS_HANDLE`. All requests are idempotent.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from dfs.net.messages.base import Message, message

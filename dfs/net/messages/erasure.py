@@ -3,8 +3,6 @@
 All of them need feature level 4. A code is written as text, such as "4+2". Sizes are in bytes.
 """
 
-from __future__ import annotations
-
 from dfs.net.messages.base import Message, Mutation, message
 from dfs.net.parts import CopyReplica, GroupLayout, Part, ReplicaReport
 from dfs.rules.ids import ChunkHandle

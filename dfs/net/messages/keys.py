@@ -4,8 +4,6 @@ The masters store no secret of a key. It is derived from the cluster secret and 
 (dfs.net.security.access_key).
 """
 
-from __future__ import annotations
-
 import enum
 from typing import Final
 

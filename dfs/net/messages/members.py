@@ -1,7 +1,5 @@
 """Requests that add, remove, move and compare masters."""
 
-from __future__ import annotations
-
 from dfs.net import parts as p
 from dfs.net.messages.base import Message, message
 

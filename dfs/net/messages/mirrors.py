@@ -4,8 +4,6 @@ A *pull* changes the live directory in batches. Each batch requires that the dir
 PULL_PROGRESS, and replaces that snapshot, so it cannot overwrite a change of another client (docs/internals/mirror.md).
 """
 
-from __future__ import annotations
-
 import enum
 from typing import Final
 

@@ -7,8 +7,6 @@ Undelete may be an inode path (`dfs.paths.at_inode`).
 Sizes and offsets are in bytes. Timestamps count from the Unix epoch.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from dfs.net import parts as p

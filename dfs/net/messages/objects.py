@@ -6,8 +6,6 @@ followed in any path of the request. Missing directories below the root are crea
 disappear with their last entry. `dfs.net.directory_keys` decides which directories are keys.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from dfs.net import parts as p

@@ -5,8 +5,6 @@
 level 4 they are released at that time.
 """
 
-from __future__ import annotations
-
 from dfs.net import parts as p
 from dfs.net.messages.base import Message, Mutation, message
 

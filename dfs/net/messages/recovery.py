@@ -1,7 +1,5 @@
 """Requests for recovery: compare copies of the masters' state, detect lost versions, and reset the cluster time."""
 
-from __future__ import annotations
-
 from dfs.net.messages.base import Message, message
 from dfs.net.parts import Part
 

@@ -1,7 +1,5 @@
 """The request that tells data which compaction has moved from data which a client has written."""
 
-from __future__ import annotations
-
 from dfs.net.messages.base import Message, message
 
 TRACED_EXTENTS_MAX = 1000  # extents, and origins, in one TraceExtents

@@ -1,7 +1,5 @@
 """Messages about damaged replicas and about masters that went back in time."""
 
-from __future__ import annotations
-
 from dfs.net.messages.backups import NewerCopy
 from dfs.net.messages.base import Message, message
 from dfs.net.parts import Part

@@ -1,7 +1,5 @@
 """Requests about snapshot schedules."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -6,8 +6,6 @@ hex if several servers have the same name.
 Sizes are in bytes. Timestamps count from the Unix epoch.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from dfs.errors import DfsError, from_code

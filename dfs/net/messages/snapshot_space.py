@@ -1,7 +1,5 @@
 """The space that snapshots hold. The leader answers at any feature level, unless it runs release 0.4 or earlier."""
 
-from __future__ import annotations
-
 from dfs.net.messages.base import Message, message
 from dfs.net.parts import Part, SnapshotStatus
 

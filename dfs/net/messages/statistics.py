@@ -1,7 +1,5 @@
 """The leader's figures for the dashboard that the cluster status lacks. They need feature level 3."""
 
-from __future__ import annotations
-
 from dfs.net.messages.base import Message, message
 from dfs.net.parts import ClientTraffic, Part
 

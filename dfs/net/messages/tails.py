@@ -3,8 +3,6 @@
 A tail is the open last chunk of a file, which receives appended records. Sizes are in bytes.
 """
 
-from __future__ import annotations
-
 from dfs.net import parts as p
 from dfs.net.messages.base import Message, message
 from dfs.rules.ids import ChunkHandle, ServerId

@@ -1,7 +1,5 @@
 """Requests for what a history records besides file versions (docs/internals/versions.md). They need feature level 7."""
 
-from __future__ import annotations
-
 import enum
 
 from dfs.net import parts as p

@@ -1,7 +1,5 @@
 """Messages that a listening port answers or sends itself, on masters and chunk servers alike."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from dfs.net.messages.base import Message, message

@@ -4,8 +4,6 @@ Each step is atomic, and covers the entries that follow the relative path `after
 starts with an empty `after`, and repeats the request with the `after` of each reply while `has_more` is set.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from dfs.net.messages.base import Message, Mutation, message

@@ -4,8 +4,6 @@ A version is read with the ordinary requests, by its `dfs.net.stamps.version_pat
 dfs.net.messages.objects. `bypass` overrides a retention in governance mode, and needs the govern right.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import Final
 

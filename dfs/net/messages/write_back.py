@@ -4,8 +4,6 @@
 recalls with `FollowRecalls`. Its other requests name the ID in their field `under`, so that they recall nothing.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import Final
 

@@ -4,8 +4,6 @@ No node stores the secret of an access key. A node derives it when a peer names 
 exists, and what it may do, is recorded in the masters' key table.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import re

@@ -5,8 +5,6 @@ also covers the chunk handle, which is not stored in the token. Masters sign tok
 servers verify them.
 """
 
-from __future__ import annotations
-
 import enum
 import hashlib
 import hmac

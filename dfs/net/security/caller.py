@@ -1,7 +1,5 @@
 """The identity behind a connection, and the admission of access keys at a listening port."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Callable

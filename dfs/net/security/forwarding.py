@@ -4,8 +4,6 @@ A gateway sends a user's mutation over a connection of the user's access key. Th
 connection too, so the connection does not vouch for the address. The proof covers one call of one key.
 """
 
-from __future__ import annotations
-
 import hmac
 from typing import NamedTuple
 

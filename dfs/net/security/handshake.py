@@ -33,8 +33,6 @@ announce it in their authenticated hellos. Every process that connects to them t
 accepting the old hello.
 """
 
-from __future__ import annotations
-
 import enum
 import hashlib
 import hmac

@@ -5,8 +5,6 @@ still allows nodes without TLS. A process dials its configured kind first, and a
 such a fallback gains an attacker nothing once all daemons refuse plaintext, because only they can give the proofs.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable
 from typing import Final

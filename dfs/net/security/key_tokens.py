@@ -4,8 +4,6 @@ Unlike a node's token (dfs.net.security.auth), a key's token names the key and l
 a chunk for a read, and the allocated servers for a write. The layout is in docs/internals/wire-protocol.md.
 """
 
-from __future__ import annotations
-
 import enum
 import hashlib
 import hmac

@@ -1,7 +1,5 @@
 """The numbered secrets of a cluster, the keys derived from them, and their reloading when the secret file changes."""
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import threading

@@ -7,8 +7,6 @@ At a connection limit, the connection that has been idle longest is evicted. The
 executes no further request from it, so a client whose request crossed the eviction can simply resend it.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import math
 import threading

@@ -10,8 +10,6 @@ A file that has never been rotated is one secret, number 0. Rotation converts it
 The first and last lines ensure that a partly copied file is rejected, and not mistaken for other secrets.
 """
 
-from __future__ import annotations
-
 import codecs
 import enum
 import os

@@ -7,8 +7,6 @@ certificate.
 Importing this module loads `ssl`, which would slow down every command. Import it only when a connection needs TLS.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import functools
 import hashlib

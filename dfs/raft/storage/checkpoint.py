@@ -10,8 +10,6 @@ and loads it in a single pass, in short steps that do not block the event loop, 
 whole file has been verified.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

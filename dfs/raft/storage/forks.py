@@ -1,7 +1,5 @@
 """Forked children of a master, which work on a copy-on-write snapshot of its memory."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import gc

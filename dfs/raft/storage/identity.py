@@ -8,8 +8,6 @@ A new master participates only after all others have answered it, and each of th
 before answering. From then on they reject its previous disk, whose votes and log entries are stale.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Iterable
 from pathlib import Path

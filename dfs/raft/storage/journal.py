@@ -12,8 +12,6 @@ A failed write or fsync is fatal, since a retried fsync can report success for l
 no further record becomes durable, and the owner must stop.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -5,8 +5,6 @@ exported, and the export is imported on all masters (docs/admin/recovery.md). Th
 that were never acknowledged.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator

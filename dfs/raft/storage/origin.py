@@ -9,8 +9,6 @@ time while all masters that know of its first run are down, it can form a quorum
 masters of the first run are refused when they return, and keep their state.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta

@@ -18,8 +18,6 @@ A copy is not detected if the journal was last written where handles are unavail
 become unavailable counts as a copy.
 """
 
-from __future__ import annotations
-
 import enum
 import struct
 from array import array
@@ -283,7 +281,7 @@ def read_segment_info(directory: Path) -> dict[int, SegmentNote]:
     path = directory / SEGMENT_INFO_FILE
     try:
         return {info.number: info for info in _DECODER.decode(path.read_bytes()).segments}
-    except (FileNotFoundError, msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except FileNotFoundError, msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
         return {}
 
 

@@ -1,7 +1,5 @@
 """Keeps a copy of a master's log and checkpoints before its leader overwrites changes that may exist nowhere else."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from itertools import count

@@ -1,7 +1,5 @@
 """The operations on buckets, which are the subdirectories of the gateway's root."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 from xml.etree.ElementTree import Element

@@ -4,8 +4,6 @@ Each is always in S3's initial state. A request that reads that state, or asks f
 A request for any other state is refused with 501.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final
 

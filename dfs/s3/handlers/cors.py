@@ -1,7 +1,5 @@
 """The CORS rules of buckets, preflight requests, and the CORS headers of responses."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import lru_cache
 from typing import Final

@@ -1,7 +1,5 @@
 """DeleteObject and DeleteObjects."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple, TypeAlias
 from xml.etree.ElementTree import Element
 

@@ -1,7 +1,5 @@
 """PostObject: the upload of a file with an HTML form."""
 
-from __future__ import annotations
-
 from dfs.http.messages import Response
 from dfs.s3.context import Context
 from dfs.s3.handlers.writes import put_object

@@ -1,7 +1,5 @@
 """The operations on the lifecycle rules of buckets. They only store the rules; dfs.s3.expiry applies them."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from urllib.parse import quote
 

@@ -1,7 +1,5 @@
 """ListObjects, ListObjectsV2 and ListObjectVersions."""
 
-from __future__ import annotations
-
 import base64
 import re
 from collections.abc import Callable

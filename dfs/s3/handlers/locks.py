@@ -5,8 +5,6 @@ the default retention. A bypass header without the govern right is ignored, so t
 versions.
 """
 
-from __future__ import annotations
-
 from typing import NoReturn
 
 from dfs.errors import NotFound

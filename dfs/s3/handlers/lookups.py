@@ -3,8 +3,6 @@
 An anonymous request finds only the current version, whatever the policy allows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Final, NoReturn

@@ -1,7 +1,5 @@
 """The operations of multipart uploads. dfs.s3.uploads describes how they are stored."""
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import re
@@ -184,7 +182,7 @@ def _complete(context: Context, listed: Sequence[Element]) -> FileStatus:
                     removed=directory.path if _may_change(context) else "",
                     lock=upload.lock_at(int(time.time() * 1000)),
                 )
-        except (Conflict, NotFound):  # a part was replaced, or another request has ended the upload
+        except Conflict, NotFound:  # a part was replaced, or another request has ended the upload
             continue
     raise S3Error("SlowDown", "The parts of the upload keep changing; try again.")
 
@@ -274,7 +272,7 @@ def _list_parts(context: Context, directory: FileStatus, after: str = "", limit:
         entries = context.client.list(directory.path, after=after)
     try:
         return list(islice((entry for entry in entries if is_part_name(entry.path)), limit))
-    except (NotFound, Conflict):
+    except NotFound, Conflict:
         raise _no_such_upload() from None
 
 

@@ -1,7 +1,5 @@
 """The policies of buckets, and the ACLs that report their effect. An ACL is never stored, and grants nothing."""
 
-from __future__ import annotations
-
 import json
 from typing import Final
 from xml.etree.ElementTree import Element

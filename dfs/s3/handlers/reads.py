@@ -5,8 +5,6 @@ time. A listing omits the records that it cannot seal within 10 s, and HeadObjec
 ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from typing import Final

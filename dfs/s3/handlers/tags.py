@@ -1,7 +1,5 @@
 """The operations on the tags of objects and buckets."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from dfs.client.object_metadata.stored_tags import XATTR, Tags, decode_tags, encode_tags, tag_xattrs, tags_of

@@ -4,8 +4,6 @@ A gateway caches neither: the status that a commit or a lookup returns has the v
 versioned directory reports that directory's settings. One that only contains a versioned directory reports none.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

@@ -1,7 +1,5 @@
 """PutObject and CopyObject, and the steps that they share with multipart uploads."""
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 from collections.abc import Callable, Iterator, Mapping
@@ -136,7 +134,7 @@ def write_condition(context: Context) -> Iterator[int]:
         revision = revision or (ABSENT if current is None else current.version)
     try:
         yield revision
-    except (AlreadyExists, Conflict):
+    except AlreadyExists, Conflict:
         current = context.find() if revision else None
         if revision == (ABSENT if current is None else current.version) or not revision:
             raise  # the error has another cause

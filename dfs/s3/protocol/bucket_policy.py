@@ -3,8 +3,6 @@
 A policy with any other statement is refused, because accepting it would promise something that nothing enforces.
 """
 
-from __future__ import annotations
-
 import fnmatch
 import json
 import re

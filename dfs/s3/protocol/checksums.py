@@ -1,7 +1,5 @@
 """The x-amz-checksum-* headers and the checksum elements of requests and responses."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import cache
 from typing import Final

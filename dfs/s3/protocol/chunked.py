@@ -1,7 +1,5 @@
 """The decoder of aws-chunked request bodies, with or without signatures and trailers."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterator

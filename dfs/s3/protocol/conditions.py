@@ -1,7 +1,5 @@
 """Conditional requests and byte ranges (RFC 9110, sections 13 and 14), with S3's deviations."""
 
-from __future__ import annotations
-
 import calendar
 import re
 from collections.abc import Mapping
@@ -102,5 +100,5 @@ def parse_date(text: str | None) -> int | None:
     try:
         fields = parsedate_tz(text) if text else None
         return None if fields is None else calendar.timegm(fields[:6]) - (fields[9] or 0)
-    except (ValueError, OverflowError, IndexError):
+    except ValueError, OverflowError, IndexError:
         return None

@@ -4,8 +4,6 @@ The first rule that matches a request applies, as in S3. The rules only tell a b
 they grant no access.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Reading and writing of the documents in requests and responses."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """S3 error codes, and their mapping from the errors of the client library."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from dfs import errors

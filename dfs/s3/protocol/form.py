@@ -4,8 +4,6 @@ The credentials are among the fields, so `read_form` runs before authentication.
 bytes, which the HTTP server has received before the request gets a thread. Only this module uses python-multipart.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """The gateway's own DNS names, and the bucket that a virtual-hosted-style request (`BUCKET.DOMAIN/KEY`) names."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from typing import Final

@@ -1,7 +1,5 @@
 """Reads a listing of another S3 server, and finds the keys in it that the gateway cannot store."""
 
-from __future__ import annotations
-
 import codecs
 import re
 from collections.abc import Iterable, Iterator, Mapping
@@ -76,7 +74,7 @@ def _split(blocks: Iterable[bytes], terminator: bytes) -> Iterator[bytes]:
 def _parse_mc(line: str) -> tuple[str, int]:
     try:
         entry = msgspec.json.decode(line, type=_McEntry)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         raise ValueError("is not output of `mc ls --json`; for plain keys, use --format lines") from None
     if entry.status != "success" or not entry.key:
         raise ValueError(f"is an error of mc: {entry.error.message}")

@@ -8,8 +8,6 @@ written, and `AbortIncompleteMultipartUpload` counts from the last part. `x-amz-
 renaming a directory above the object causes.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass

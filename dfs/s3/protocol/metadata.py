@@ -1,7 +1,5 @@
 """The ETag and the stored headers of an object in requests and responses."""
 
-from __future__ import annotations
-
 import hashlib
 import mimetypes
 from collections.abc import Mapping

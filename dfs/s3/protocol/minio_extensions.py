@@ -4,8 +4,6 @@ An extension is refused only where MinIO would act on it, so that clients can se
 docs/reference/s3.md lists the purposes of those that are refused.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, Literal

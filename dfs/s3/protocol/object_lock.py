@@ -1,7 +1,5 @@
 """Object lock in requests and responses: retentions, legal holds and the default retention of a bucket."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
@@ -80,7 +78,7 @@ def configuration_elements(retention: DefaultRetention) -> str:
 def _time_ms(text: str) -> int:
     try:
         return (datetime.fromisoformat(text) - _EPOCH) // timedelta(milliseconds=1)
-    except (ValueError, TypeError):  # the second: it has no time zone
+    except ValueError, TypeError:  # the second: it has no time zone
         raise S3Error(
             "InvalidArgument", "The end of a retention must be a time such as 2030-01-31T12:00:00Z."
         ) from None

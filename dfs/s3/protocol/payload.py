@@ -1,7 +1,5 @@
 """A request body in any of S3's encodings, verified against every length and digest that the request declares."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import re

@@ -1,7 +1,5 @@
 """The meaning of a POST form: the put that its fields describe, and the response that they ask for."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 from urllib.parse import quote, urlencode, urlsplit

@@ -3,8 +3,6 @@
 The user of a form controls every field, so a field that no condition covers is refused.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import re

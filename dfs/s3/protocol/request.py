@@ -1,7 +1,5 @@
 """Parsing of an HTTP request into bucket, key, parameters and headers."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass

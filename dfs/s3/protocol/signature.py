@@ -4,8 +4,6 @@
 `Signature.verify`.
 """
 
-from __future__ import annotations
-
 import base64
 import calendar
 import hashlib

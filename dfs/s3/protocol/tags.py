@@ -1,7 +1,5 @@
 """The tags of objects and buckets in requests and responses."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Final
 from xml.etree.ElementTree import Element

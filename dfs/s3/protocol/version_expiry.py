@@ -1,7 +1,5 @@
 """Decides which old versions and delete markers the lifecycle rules expire."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from dfs.client.objects import KeyVersion, VersionPage

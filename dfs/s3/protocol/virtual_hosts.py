@@ -7,8 +7,6 @@ A doubtful CreateBucket is refused too, because it looks like a virtual-hosted p
 nothing, but a wrong guess would report an object as stored.
 """
 
-from __future__ import annotations
-
 import re
 import socket
 import time
@@ -61,7 +59,7 @@ class VirtualHosts:
         require_thread()
         try:
             return core_of(self._node).entry(paths.join(self._root, name)).kind is Kind.DIRECTORY
-        except (NotFound, NotADirectory, LinkLoop, InvalidName):
+        except NotFound, NotADirectory, LinkLoop, InvalidName:
             return False
 
 

@@ -4,8 +4,6 @@ A link that cannot be followed becomes an entry of the type `UNRESOLVED`. The pl
 the target entry of that name alone.
 """
 
-from __future__ import annotations
-
 import abc
 import errno
 import os

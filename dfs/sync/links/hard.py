@@ -7,8 +7,6 @@ in memory.
 With -H, as with -X, each directory is listed separately, which is slower on large trees.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from dfs.sync.plan import Action, Entry, Step

@@ -1,7 +1,5 @@
 """Compare a cluster file with a local file by digest, so that neither crosses the network."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing

@@ -4,8 +4,6 @@ After the first step, the new local file gets a hidden name, and stays if the do
 size from the start, and no record of what has been written. The comparison finds that out, even after a power failure.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import stat

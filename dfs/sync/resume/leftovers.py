@@ -4,8 +4,6 @@ Each has a record in the user's state directory, which holds its path. If the us
 file, only a later transfer to the same place removes it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

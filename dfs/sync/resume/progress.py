@@ -1,7 +1,5 @@
 """What the two directions share: the report of their progress, and the rule for keeping it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -8,8 +8,6 @@ Saving is optional, and never makes a put fail. Nothing is saved for a key that 
 that is a symbolic link, or if a quota has no room for the partial file beside the file that it will replace.
 """
 
-from __future__ import annotations
-
 import contextlib
 import stat
 import threading
@@ -151,7 +149,7 @@ class _Attempt:
         self._partial = saved
         try:
             missing = self._missing_in(saved) if self._suits(saved) and self._may_save() else None
-        except (Conflict, NotFound):
+        except Conflict, NotFound:
             raise _PartialFileLost from None
         if missing is None:
             with contextlib.suppress(AccessDenied):
@@ -257,7 +255,7 @@ class _Attempt:
         )
         try:
             return self._core.change(lambda call: replace(request, call=call), m.StatReply).status
-        except (Conflict, NotFound):
+        except Conflict, NotFound:
             raise _PartialFileLost from None
 
     def discard(self) -> None:

@@ -7,7 +7,6 @@ It must go on working, unchanged, with every later library, and with this one's 
 
 # ruff: noqa: ARG005, BLE001, PT018, T201 - it is a program, not a test
 # mypy: disable-error-code="redundant-expr, truthy-bool"
-from __future__ import annotations
 
 import io
 import itertools

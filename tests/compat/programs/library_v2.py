@@ -7,7 +7,6 @@ It must go on working, unchanged, with every later library, and with this one's 
 
 # ruff: noqa: ARG005, BLE001, PT018, T201 - it is a program, not a test
 # mypy: disable-error-code="redundant-expr, truthy-bool"
-from __future__ import annotations
 
 import csv
 import io
@@ -209,7 +208,7 @@ def main() -> int:
             client.make_directory(f"{base}/{function.__name__}")
             try:
                 function(client, f"{base}/{function.__name__}", local)
-            except (Exception, DfsError):
+            except Exception, DfsError:
                 failures += 1
                 print(f"library, {function.__name__}: {traceback.format_exc(limit=-2).strip()}")
     return 1 if failures else 0

@@ -4,7 +4,6 @@ For each path on its standard input, it prints the SHA-256 of the file, or the e
 """
 
 # ruff: noqa: T201 - it is a program, not a test
-from __future__ import annotations
 
 import hashlib
 import json

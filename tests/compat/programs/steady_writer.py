@@ -8,7 +8,6 @@ line each. It uses only what the library of the first release has.
 """
 
 # ruff: noqa: BLE001, T201 - it is a program, not a test
-from __future__ import annotations
 
 import io
 import sys

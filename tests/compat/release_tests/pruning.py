@@ -4,8 +4,6 @@ Each top-level statement that depends on something internal (see scope.py) is re
 numbers therefore remain those of the release.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

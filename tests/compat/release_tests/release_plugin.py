@@ -4,8 +4,6 @@ It reads the listed lines of each test from `LISTED`, and appends each report to
 listed lines is an expected failure. The plugin cannot import `tests`, because that name is the release's package.
 """
 
-from __future__ import annotations
-
 import json
 import traceback
 from collections.abc import Generator, Iterator

@@ -9,8 +9,6 @@ at a listed line, but an exception there ends it, even one from an `assert` in a
 line fails, if a listed line passes, or if too few tests run.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

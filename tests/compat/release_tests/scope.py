@@ -10,8 +10,6 @@ or constant that it depends on
 The lists hold patterns of `fnmatch`, in which `*` also matches a slash or a dot.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from fnmatch import fnmatchcase

@@ -1,7 +1,5 @@
 """Reads known_failures.toml, and compares it with the outcomes of a release's tests."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections import defaultdict

@@ -3,8 +3,6 @@
 Most tests share one `dfs up` cluster, which plays the user's own. One runs a full scenario on a throw-away cluster.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

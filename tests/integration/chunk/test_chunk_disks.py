@@ -1,7 +1,5 @@
 """Full, unmounted, wiped and copied disks cause no data loss. Uses real processes and a tmpfs."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

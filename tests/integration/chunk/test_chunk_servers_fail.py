@@ -1,7 +1,5 @@
 """No data is lost when chunk servers die during transfers. Uses real processes and kill -9."""
 
-from __future__ import annotations
-
 import io
 import os
 import signal

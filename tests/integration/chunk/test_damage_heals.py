@@ -1,7 +1,5 @@
 """Corrupt, truncated and deleted replicas are detected and replaced, and reads stay correct throughout."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

@@ -1,7 +1,5 @@
 """Commands for modes, owners, links and extended attributes, and their preservation by put and get."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Callable, Iterator

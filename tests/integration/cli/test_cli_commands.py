@@ -3,8 +3,6 @@
 Each test covers one group of related commands.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import random

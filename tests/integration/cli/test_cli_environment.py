@@ -1,7 +1,5 @@
 """The CLI and the library with streams, terminals and shells."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """`dfs doctor` reports unlocked files, and keys that may use compliance mode without consent."""
 
-from __future__ import annotations
-
 import json
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """The commands judge coded files by their groups, on a real cluster that loses one server after another."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import random

@@ -1,7 +1,5 @@
 """`dfs tail -f` prints each record once and in order, during appends and a crash of the tail's head server."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

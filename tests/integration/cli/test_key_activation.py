@@ -1,7 +1,5 @@
 """`dfs key enable` waits until the chunk servers know of the keys, and reports what it has enabled."""
 
-from __future__ import annotations
-
 import json
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """`dfs key` and `DfsClient.keys`, against an in-memory cluster over TLS."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

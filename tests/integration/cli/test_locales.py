@@ -1,7 +1,5 @@
 """Names keep their bytes under any locale, in the CLI and in the library."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Unusual names and boundary sizes work in the library and the CLI. Uses real processes."""
 
-from __future__ import annotations
-
 import io
 import os
 import random

@@ -4,8 +4,6 @@ Every command that does not start, stop or mount anything runs against a real cl
 arguments and options. Local paths stay under the test's own directory.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

@@ -1,7 +1,5 @@
 """A command survives a loss of the network and a pause that is longer than its timeout."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Transfers preserve names of any bytes, nanosecond times and holes, as far as the feature level allows."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import os

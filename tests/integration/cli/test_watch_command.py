@@ -1,7 +1,5 @@
 """`dfs watch` flushes each event in the chosen format, survives an outage, and ends with the usual exit codes."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """A wheel contains the help topics and the former module paths. An editable install has no copy that could go stale."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import zipfile

@@ -1,7 +1,5 @@
 """Modes, owners, times, symlinks, extended attributes and holes through the `os`-style library calls."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Iterator

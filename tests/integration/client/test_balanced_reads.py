@@ -1,7 +1,5 @@
 """Large reads use every near replica by load, and transfer each byte once."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections import Counter

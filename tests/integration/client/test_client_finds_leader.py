@@ -1,7 +1,5 @@
 """Leader discovery among dead, paused, foreign and leaderless masters. Uses scripted masters on real sockets."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

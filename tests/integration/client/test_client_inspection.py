@@ -1,7 +1,5 @@
 """Verification distinguishes good replicas from corrupt, missing and unreachable ones."""
 
-from __future__ import annotations
-
 import io
 from collections import Counter
 from pathlib import Path

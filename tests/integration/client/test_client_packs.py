@@ -1,7 +1,5 @@
 """Small files packed into shared chunks can be read and fail individually. Uses an in-memory cluster."""
 
-from __future__ import annotations
-
 import io
 import os
 import random

@@ -1,7 +1,5 @@
 """Put and get preserve data when chunk servers fail. Uses an in-memory cluster on real sockets."""
 
-from __future__ import annotations
-
 import io
 import itertools
 import os

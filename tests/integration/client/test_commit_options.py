@@ -1,7 +1,5 @@
 """Extended attributes and version preconditions in every way of storing and reading a file."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

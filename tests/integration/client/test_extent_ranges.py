@@ -1,7 +1,5 @@
 """Reads of files with many extents: their cost, and their behaviour beside writers, compaction and elections."""
 
-from __future__ import annotations
-
 import io
 import os
 import random

@@ -1,7 +1,5 @@
 """Hard links in the library and the commands, against real masters and chunk servers."""
 
-from __future__ import annotations
-
 import json
 import os
 import stat

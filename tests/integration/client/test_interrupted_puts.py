@@ -1,7 +1,5 @@
 """Failed, interrupted and expired puts release their chunks and never commit a file with deleted chunks."""
 
-from __future__ import annotations
-
 import io
 import os
 from collections.abc import Iterator

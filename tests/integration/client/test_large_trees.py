@@ -1,7 +1,5 @@
 """`cp -r`, `cp -a` and `setrep -R` of trees that exceed the limits of one command, with those limits lowered."""
 
-from __future__ import annotations
-
 import io
 import itertools
 

@@ -1,7 +1,5 @@
 """The library follows Python's conventions for arguments and errors. Uses an in-memory cluster."""
 
-from __future__ import annotations
-
 import errno
 import io
 import os

@@ -1,7 +1,5 @@
 """Short-circuit reads through passed file descriptors, and hedged reads."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import functools

@@ -1,7 +1,5 @@
 """Advisory locks through the library and `dfs lock`. Uses an in-memory cluster."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Callable, Iterator

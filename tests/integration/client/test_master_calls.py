@@ -1,7 +1,5 @@
 """Common commands send no redundant requests to the masters. Uses an in-memory cluster on real sockets."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path

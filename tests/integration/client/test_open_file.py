@@ -1,7 +1,5 @@
 """An open file returns correct data with every read method and transport. Uses an in-memory cluster."""
 
-from __future__ import annotations
-
 import io
 import math
 import os

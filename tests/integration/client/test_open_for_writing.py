@@ -1,7 +1,5 @@
 """A file opened for writing appears when it is closed, and not before. Uses an in-memory cluster."""
 
-from __future__ import annotations
-
 import csv
 import gzip
 import io

@@ -1,7 +1,5 @@
 """A client reaches a private cluster through a SOCKS5 proxy."""
 
-from __future__ import annotations
-
 import json
 import os
 import pickle

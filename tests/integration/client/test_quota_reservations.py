@@ -3,8 +3,6 @@
 For contention and failures, see tests/sim/test_quota_scenarios.py.
 """
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

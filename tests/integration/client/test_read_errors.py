@@ -1,7 +1,5 @@
 """The error of a failed read names the real cause."""
 
-from __future__ import annotations
-
 import io
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Every read method returns the same data for every file layout. Uses an in-memory cluster."""
 
-from __future__ import annotations
-
 import io
 import os
 from collections.abc import Callable, Iterator

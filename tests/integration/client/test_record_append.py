@@ -3,8 +3,6 @@
 For longer runs, see tests.support.chaos.appenders. For rare interleavings, see tests/sim/test_tail_seeds.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import io

@@ -1,7 +1,5 @@
 """A client that cannot reach the leader works through a follower, and its errors name the leader."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Iterator

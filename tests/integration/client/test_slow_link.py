@@ -1,7 +1,5 @@
 """Transfers over a slow link wait while bytes move, and send each byte once."""
 
-from __future__ import annotations
-
 import math
 import os
 import time

@@ -1,7 +1,5 @@
 """End-to-end tests of range writes, snapshots and quotas, through the library and the CLI."""
 
-from __future__ import annotations
-
 import io
 import json
 import random

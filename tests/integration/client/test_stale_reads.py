@@ -1,7 +1,5 @@
 """Stale reads work without a leader and never exceed the staleness bound. Uses real processes."""
 
-from __future__ import annotations
-
 import io
 import time
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ The library's internal timeouts are made effectively infinite, so only the calle
 not measure how long that takes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import io
 import os

@@ -1,7 +1,5 @@
 """A copy that applies the events of `client.watch` becomes equal to the cluster."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A cluster for each module, and a node of the driver for each test."""
 
-from __future__ import annotations
-
 import pytest
 
 from dfs.testing.cluster import ClusterUnderTest

@@ -1,7 +1,5 @@
 """The controller over gRPC: every call can be repeated or interrupted, and none leaves the driver's root."""
 
-from __future__ import annotations
-
 import itertools
 import stat
 import tempfile

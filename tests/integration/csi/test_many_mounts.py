@@ -4,8 +4,6 @@ A mount polls the change feed and renews its lease only while it writes. Continu
 cores of their own, and after a failover, 250 concurrent handshakes in one process can time out on its interpreter lock.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The node plugin and the mount service on real mounts, without Kubernetes. `make kubernetes` adds the kubelet."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """The driver with a large volume, and with many volumes on one node."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

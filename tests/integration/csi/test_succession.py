@@ -1,7 +1,5 @@
 """What a departed pod could not store never arrives after its successor has started (dfs.mount.succession)."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Pods with `hostUsers: false`, whose volumes are ID-mapped mounts. A local directory is the reference."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Run the same job of each data library on local files and on `dfs://`, and compare the results."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from types import ModuleType

@@ -1,7 +1,5 @@
 """Tests of `dfs://` on an in-process cluster: fsspec's conformance suites, and behavior specific to dfs."""
 
-from __future__ import annotations
-
 import array
 import errno
 import gc

@@ -1,7 +1,5 @@
 """fsck, explain, doctor, admin report and metrics on real processes, from healthy to without quorum."""
 
-from __future__ import annotations
-
 import io
 import json
 import re

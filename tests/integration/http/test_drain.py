@@ -1,7 +1,5 @@
 """With `--drain`, a server that gets SIGTERM asks clients to close their connections instead of resetting them."""
 
-from __future__ import annotations
-
 import http.client
 import os
 import re

@@ -1,7 +1,5 @@
 """Dashboard sessions, login links, S3 credentials and their transfers end when their cluster secret is dropped."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import secrets

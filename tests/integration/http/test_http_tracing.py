@@ -1,7 +1,5 @@
 """Requests to a real gateway and dashboard can be traced in the request log and the audit log."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import socket

@@ -1,7 +1,5 @@
 """A local cluster starts and stops cleanly, and never signals a process that it did not start."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """`dfs up` waits for a master that is loading its state, and only for as long as the master makes progress."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -1,7 +1,5 @@
 """Where compaction, pins, draining, upgrades and clients of earlier releases meet, on an in-process cluster."""
 
-from __future__ import annotations
-
 import io
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Metadata backup and restore on clusters of real processes, following docs/admin/backup.md."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

@@ -1,7 +1,5 @@
 """The compactor with its forked survey and its worker process, on an in-process cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -3,8 +3,6 @@
 The fast path requires an open connection, so each case runs twice: with and without one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

@@ -1,7 +1,5 @@
 """Inline chunks: small files are stored in the masters' state and moved to chunk servers when necessary."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A real cluster keeps possible last copies of data: damaged replicas, and chunks that rolled-back masters lack."""
 
-from __future__ import annotations
-
 import json
 import os
 

@@ -1,7 +1,5 @@
 """The effect on clients of a step in the leader's wall clock."""
 
-from __future__ import annotations
-
 import io
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The master service behind AioServer, called through AioChannel on real ports, with an in-memory log."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

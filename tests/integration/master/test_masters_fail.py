@@ -1,7 +1,5 @@
 """The namespace and file data survive master failures. Uses real processes and kill -9."""
 
-from __future__ import annotations
-
 import io
 import os
 import random

@@ -3,8 +3,6 @@
 The tests share one cluster. Each starts with all nodes running.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import shutil

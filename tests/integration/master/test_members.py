@@ -1,7 +1,5 @@
 """Tests that the masters of a real cluster are added, removed and moved under load, and that everyone follows."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

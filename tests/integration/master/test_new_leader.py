@@ -1,7 +1,5 @@
 """What the first leader after a start of all masters waits for before it answers a call."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

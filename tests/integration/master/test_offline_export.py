@@ -1,7 +1,5 @@
 """A master's state can be exported from its data directory while no master is running."""
 
-from __future__ import annotations
-
 import io
 import json
 from pathlib import Path

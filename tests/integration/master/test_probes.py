@@ -1,7 +1,5 @@
 """A probe tells a closed port from a path that drops large messages, from the leader and from a client."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Iterator

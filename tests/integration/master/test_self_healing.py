@@ -6,8 +6,6 @@ The tests share one cluster and may run in any order, so each leaves c1 to c4 he
 calls `ensure_running` if it needs that server, or `ensure_removed` if it must be absent.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import random

@@ -1,7 +1,5 @@
 """Snapshot schedules, through the library and the CLI, on three masters with a fake clock."""
 
-from __future__ import annotations
-
 import io
 import json
 from datetime import UTC, datetime

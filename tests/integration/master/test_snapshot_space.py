@@ -1,7 +1,5 @@
 """The space that the leader reports for each snapshot is what removing the snapshot frees."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import defaultdict

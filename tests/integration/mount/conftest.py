@@ -1,7 +1,5 @@
 """Fixtures for the tests of the mount. `here` and `there` are two mounts in process; `pair` are two real ones."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

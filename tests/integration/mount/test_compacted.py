@@ -1,7 +1,5 @@
 """The mount's handling of files that compaction changes, or that have many extents."""
 
-from __future__ import annotations
-
 import errno
 import os
 from typing import Any

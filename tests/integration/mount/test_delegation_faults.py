@@ -1,7 +1,5 @@
 """SQLite on real mounts that compete for a lock delegation, or are killed or paused while they hold one."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Lock delegations and fencing of mounts whose request handlers are called in place of the kernel."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

@@ -1,7 +1,5 @@
 """End-to-end tests of real FUSE mounts: ordinary programs, two mounts, daemon crashes and an unresponsive cluster."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """The node table stays near its limit, and eviction does not disturb what is in use."""
 
-from __future__ import annotations
-
 import errno
 import os
 import subprocess

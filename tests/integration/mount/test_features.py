@@ -1,7 +1,5 @@
 """The mount takes kernel features from the INIT flags, and a successor daemon keeps them."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """A file handle opens its own file or fails with ESTALE, whatever the kernel and the daemon have forgotten."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator

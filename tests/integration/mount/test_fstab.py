@@ -3,8 +3,6 @@
 Each script runs in its own mount namespace, where a directory with `mount.dfs` covers /sbin.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """A mount sends a whole small file to the masters inside its commit."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

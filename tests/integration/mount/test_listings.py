@@ -1,7 +1,5 @@
 """A listing returns each entry that exists throughout it exactly once, whichever handle or daemon continues it."""
 
-from __future__ import annotations
-
 import errno
 import struct
 import sys

@@ -1,7 +1,5 @@
 """Closing a file releases its locks. The tests call the request handlers in place of the kernel."""
 
-from __future__ import annotations
-
 import errno
 import os
 import struct

@@ -1,7 +1,5 @@
 """The holder of a lock reads what the previous holder committed, although the kernel discards replies to GETATTR."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Locks exclude processes on all mounts, and end with their process."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor

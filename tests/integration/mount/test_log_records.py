@@ -1,7 +1,5 @@
 """Appends to a file that the mount treats as a log."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

@@ -3,8 +3,6 @@
 The tests call the request handlers in place of the kernel, so nothing is mounted.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

@@ -1,7 +1,5 @@
 """S3 metadata as an extended attribute of a mount. tests/integration/s3/test_metadata_backups.py runs real tools."""
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import os

@@ -1,7 +1,5 @@
 """overlayfs behaves the same with its upper directory on a mount as on a local file system."""
 
-from __future__ import annotations
-
 import errno
 import stat
 import subprocess

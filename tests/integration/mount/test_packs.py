@@ -1,7 +1,5 @@
 """A daemon of format 3 commits closed files with `CommitFiles`. Its successor finishes such a call exactly once."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

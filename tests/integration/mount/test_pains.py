@@ -4,8 +4,6 @@ The others have their tests where they belong: programs that hang, old contents,
 test_end_to_end.py; corrupt files in test_programs.py; slow small files in test_requests.py.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """With `nocto`, a mount prefetches the files of a directory that is read in name order."""
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 `make test-full` runs each for minutes, and those that take long anyway.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The requests that common operations on a mount send to the masters."""
 
-from __future__ import annotations
-
 import os
 import random
 import struct

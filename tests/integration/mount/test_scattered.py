@@ -1,7 +1,5 @@
 """A commit of many scattered ranges needs few chunks and calls, and is applied exactly once."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 The tests call the request handlers in place of the kernel. test_end_to_end.py has a test with a real one.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

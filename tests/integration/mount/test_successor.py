@@ -4,8 +4,6 @@ The tests call the request handlers in place of the kernel. They kill a daemon a
 start its successor from a copy of that state.
 """
 
-from __future__ import annotations
-
 import errno
 import io
 import itertools

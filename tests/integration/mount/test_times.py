@@ -1,7 +1,5 @@
 """utimensat(2) on real mounts."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 

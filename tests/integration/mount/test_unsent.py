@@ -1,7 +1,5 @@
 """Changes that a real mount has not stored outlive an unmount, a shutdown and an upgrade."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """A mount gets the changes of everything that it caches, and no others."""
 
-from __future__ import annotations
-
 import time
 import uuid
 

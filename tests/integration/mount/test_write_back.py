@@ -1,7 +1,5 @@
 """With close=async, a mount answers changes locally, and the masters get them in order, once, and as computed."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import io

@@ -1,7 +1,5 @@
 """Encryption and secret rotation on real clusters whose traffic passes through recording relays."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import sys

@@ -1,7 +1,5 @@
 """Peers without the cluster secret cannot connect or cause harm on any port of a real cluster."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -1,7 +1,5 @@
 """A cluster on four hosts recovers by itself when the network comes up after the daemons."""
 
-from __future__ import annotations
-
 import io
 import subprocess
 from collections.abc import Iterator, Sequence

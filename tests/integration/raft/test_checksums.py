@@ -1,7 +1,5 @@
 """Tests of the comparison of state checksums, and of logs that a leader overwrites, over real connections."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

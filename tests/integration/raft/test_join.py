@@ -1,7 +1,5 @@
 """Tests that a master that lost its disk rejoins without losing changes, using real Raft nodes on loopback."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

@@ -1,7 +1,5 @@
 """Tests that a running master's journal locks out older versions as soon as the feature level is raised."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

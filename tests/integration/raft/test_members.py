@@ -4,8 +4,6 @@ Each test makes one error with a configuration file, data directory or machine, 
 is lost.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 The nodes share one event loop and communicate over loopback. test_processes.py kills real processes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

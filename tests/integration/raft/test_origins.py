@@ -1,7 +1,5 @@
 """Tests of masters that were restored from different states, or at different times, over real connections."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that real master processes keep every acknowledged change through SIGKILL and power loss."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

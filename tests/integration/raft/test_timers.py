@@ -1,7 +1,5 @@
 """Tests that a node's timers keep working while it is busy or after an error."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """`dfs admin masters --verify` on a real cluster."""
 
-from __future__ import annotations
-
 import io
 import json
 from pathlib import Path

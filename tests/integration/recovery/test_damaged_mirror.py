@@ -1,7 +1,5 @@
 """A pull does not pass on damage that the masters of the target know of."""
 
-from __future__ import annotations
-
 import os
 from unittest import mock
 

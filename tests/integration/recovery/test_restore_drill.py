@@ -3,8 +3,6 @@
 The table was established with rsync 3.2, GNU tar 1.34, restic 0.14 and rclone 1.60.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Mounts, locks and appenders that stay connected while the masters return to an older copy of their state."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from functools import partial

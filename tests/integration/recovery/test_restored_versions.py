@@ -1,7 +1,5 @@
 """Metadata backups and exports include file versions, their locks and the settings."""
 
-from __future__ import annotations
-
 import os
 import shutil
 

@@ -1,7 +1,5 @@
 """The init containers of the Helm chart's gateways make a bucket as public as `s3.buckets` says, and no more."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The commands of docs/guide/from-minio.md, and deploy/from-minio.sh, move a bucket from a real MinIO and back."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import os

@@ -1,7 +1,5 @@
 """A locked restic repository survives its own key, and the commands of docs/guide/undo.md recover it."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -3,8 +3,6 @@
 tests/integration/recovery/test_restore_drill.py restores unedited backups through a default mount.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

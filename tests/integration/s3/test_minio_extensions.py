@@ -1,7 +1,5 @@
 """Every extension of MinIO is honoured or refused, as the table in the source and in the reference says."""
 
-from __future__ import annotations
-
 import itertools
 import json
 from pathlib import Path

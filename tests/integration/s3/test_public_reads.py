@@ -1,7 +1,5 @@
 """Bucket policies and anonymous requests, against a real cluster."""
 
-from __future__ import annotations
-
 import io
 import itertools
 import json

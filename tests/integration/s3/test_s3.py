@@ -1,7 +1,5 @@
 """Tests of `dfs s3` with boto3 and with hand-made requests, against a real cluster."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import io

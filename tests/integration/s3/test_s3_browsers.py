@@ -1,7 +1,5 @@
 """CORS and POST forms on a real gateway, with Chromium, django-storages and the SDKs that sign forms."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import http.client

@@ -25,8 +25,6 @@ unsigned POST form (4), encryption (4) or torrents (1). The other 17, without th
     bucket_policy_allow_notprincipal                      gets 501 instead of 400
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import importlib.util

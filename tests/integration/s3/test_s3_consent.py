@@ -1,7 +1,5 @@
 """Through the gateway, compliance mode needs the administrator's consent."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 
 import pytest

@@ -1,7 +1,5 @@
 """The options of `dfs s3` for operators: chosen credentials, virtual hosts, health checks and renewed certificates."""
 
-from __future__ import annotations
-
 import io
 import json
 import shutil

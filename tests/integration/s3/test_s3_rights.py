@@ -1,7 +1,5 @@
 """Multipart uploads of keys with few rights, refusals before the body, and backups with an append key."""
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Versioning and object lock through the gateway, including faults that other S3 servers have had."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import shutil

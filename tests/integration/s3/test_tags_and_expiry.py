@@ -1,7 +1,5 @@
 """Tags and lifecycle rules through real gateways. tests/unit/s3/test_expiry.py has the races of the expiry pass."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import shutil

@@ -1,7 +1,5 @@
 """`dfs serve` stores objects with the chosen credentials, supervises its children, and starts from a copy."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

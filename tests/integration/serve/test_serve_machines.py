@@ -1,7 +1,5 @@
 """`dfs serve` with bad options, as PID 1, next to its copy, and grown to three machines as the manual says."""
 
-from __future__ import annotations
-
 import configparser
 import os
 import random

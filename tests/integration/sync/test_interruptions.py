@@ -1,7 +1,5 @@
 """Generated interruptions of real `put`, `get` and `sync` processes on a slow link. `SEEDS=100` runs more."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

@@ -1,7 +1,5 @@
 """No download stores two entries as one, and syncing back leaves alone what a download has skipped."""
 
-from __future__ import annotations
-
 import os
 import stat
 import tempfile

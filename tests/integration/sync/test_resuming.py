@@ -1,7 +1,5 @@
 """Resumable transfers of one file, against an in-process cluster."""
 
-from __future__ import annotations
-
 import fcntl
 import io
 import os

@@ -1,7 +1,5 @@
 """Symbolic links and times, against an in-process cluster."""
 
-from __future__ import annotations
-
 import errno
 import io
 import os

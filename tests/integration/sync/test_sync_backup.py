@@ -1,7 +1,5 @@
 """A local backup survives an empty or foreign source, and --backup-dir keeps what a sync deletes or replaces."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

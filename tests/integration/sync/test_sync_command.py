@@ -1,7 +1,5 @@
 """`dfs sync` against a cluster: protected entries, content comparison, rsync flags, appends and warnings."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import socket

@@ -1,7 +1,5 @@
 """`dfs sync -X` and `-A` where rsync is no reference: S3 metadata, access keys, refusals and the note on omissions."""
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import os

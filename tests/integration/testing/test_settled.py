@@ -1,7 +1,5 @@
 """`wait_settled` returns only when a real cluster has dealt with its start and with a failure."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """One Chromium, cluster and dashboard for the browser tests. Each uses its own paths and leaves the cluster healthy."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import random

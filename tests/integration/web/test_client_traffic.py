@@ -1,7 +1,5 @@
 """The leader's totals of client traffic, from which the dashboard charts the throughput."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the file browser's actions in Chromium, as the operator and with access keys."""
 
-from __future__ import annotations
-
 import base64
 import random
 

@@ -1,7 +1,5 @@
 """Conflicts, selections, the filter and previews in Chromium. SCREENSHOTS=DIRECTORY saves the views."""
 
-from __future__ import annotations
-
 import io
 import os
 import wave

@@ -1,7 +1,5 @@
 """Tests of `dfs web` at the HTTP level, against a real cluster: login, origins, confinement, headers and files."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

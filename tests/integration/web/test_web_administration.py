@@ -1,7 +1,5 @@
 """Tests of the operator's views of keys, snapshots and quotas, and of the charts, in headless Chromium."""
 
-from __future__ import annotations
-
 import json
 import time
 

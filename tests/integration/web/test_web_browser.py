@@ -1,7 +1,5 @@
 """Tests of the dashboard in headless Chromium, against a real cluster. The tests share it and leave it healthy."""
 
-from __future__ import annotations
-
 import json
 import random
 

@@ -1,7 +1,5 @@
 """The marks, details and settings of S3 buckets in the dashboard, in Chromium and against a real gateway."""
 
-from __future__ import annotations
-
 import itertools
 import json
 

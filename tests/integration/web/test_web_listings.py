@@ -1,7 +1,5 @@
 """The filter of a directory and the archive of a selection, at the HTTP level."""
 
-from __future__ import annotations
-
 import http.client
 import io
 import json

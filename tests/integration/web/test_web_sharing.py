@@ -1,7 +1,5 @@
 """Share links and directory downloads of `dfs web`, at the HTTP level and in Chromium, against a real cluster."""
 
-from __future__ import annotations
-
 import http.client
 import io
 import json

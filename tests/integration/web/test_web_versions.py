@@ -1,7 +1,5 @@
 """The file versions of a versioned directory in the dashboard. SCREENSHOTS=DIRECTORY saves the views."""
 
-from __future__ import annotations
-
 import os
 from datetime import UTC, datetime
 

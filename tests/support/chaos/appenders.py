@@ -3,8 +3,6 @@
 A killed appender is restarted with the same identity and resumes. dfs.admin.chaos.records checks the final file.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import random

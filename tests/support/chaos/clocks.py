@@ -4,8 +4,6 @@ An LD_PRELOAD library adds an offset, read from a memory-mapped file, to the wal
 affected, as it never jumps on a real system. Requires a C compiler and glibc.
 """
 
-from __future__ import annotations
-
 import shutil
 import struct
 import subprocess
@@ -83,7 +81,7 @@ def is_possible() -> bool:
             clocks.set("probe", DAY_S)
             words = [*clocks.launcher("probe"), sys.executable, "-c", "import time; print(time.time())"]
             done = subprocess.run(words, capture_output=True, text=True, timeout=COMPILE_TIMEOUT_S, check=True)
-        except (DfsError, OSError, subprocess.SubprocessError):
+        except DfsError, OSError, subprocess.SubprocessError:
             return False
         return float(done.stdout) - time.time() > DAY_S / 2
 

@@ -4,8 +4,6 @@ Each transaction inserts a unique ID together with the number of earlier rows. T
 commit has returned. The process exits when its standard input is closed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import select
 import sqlite3

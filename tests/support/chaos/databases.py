@@ -6,8 +6,6 @@ Every database must pass `integrity_check`, and contain each transaction whose c
 leader for ten seconds, which the default plan rarely allows. `make chaos ARGS="--seconds 600 --pause 20"` causes more.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import random

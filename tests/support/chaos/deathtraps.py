@@ -4,8 +4,6 @@ Usage: `python -m tests.support.chaos.deathtraps DIRECTORY dfs chunk --name c1`.
 DIRECTORY. The first server to reach the step deletes the file and dies, so each crash point fires once.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import inspect

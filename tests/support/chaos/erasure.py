@@ -1,7 +1,5 @@
 """Add the results of the erasure coding workload to the report of a chaos run."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import msgspec

@@ -3,8 +3,6 @@
 These faults are not journaled, so only this process can undo them. dfs.admin.chaos.run schedules them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 import shutil

@@ -6,8 +6,6 @@ The victims kill themselves with SIGKILL at crash points, so each counted kill h
 Each round uses a new cluster, fires every crash point once, and then checks the file.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import itertools

@@ -6,8 +6,6 @@ is identified by the ID that was first read through it, and all checks follow fr
 A failed operation has an unknown outcome: its effect is permitted at any later time and is never required.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Sequence

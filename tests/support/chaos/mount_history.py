@@ -4,8 +4,6 @@ A file consists of a header block and one slot per writer. Every block names its
 file is detected. A slot has a single writer, whose sequence numbers increase, so a stale or lost write is detected too.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import struct

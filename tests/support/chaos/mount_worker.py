@@ -6,8 +6,6 @@ process records every operation in HISTORY and exits when its standard input is 
 which therefore cannot block on a hung mount.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import itertools

@@ -1,7 +1,5 @@
 """Two FUSE mounts in a chaos run: start them and their workers, kill their daemons, and collect the history."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random
@@ -51,7 +49,7 @@ def is_permitted() -> bool:
         try:
             os.close(device.mount(Path(directory), "probe"))
             device.detach(Path(directory))
-        except (DfsError, OSError):
+        except DfsError, OSError:
             return False
     return True
 

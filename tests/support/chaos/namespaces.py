@@ -4,8 +4,6 @@ A partition gives the sender a wrong, permanent ARP entry for its peer. Packets 
 faulty switch, and the other direction still works. Requires root; see `is_permitted`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -1,7 +1,5 @@
 """A chaos workload that gives the compactor work: overwrites of one file, with snapshots, checked against a model."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import threading

@@ -8,8 +8,6 @@ Usage: `python -m tests.support.chaos.phases DIRECTORY NAME ... dfs master --nam
 `OpenTail/2 synced`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

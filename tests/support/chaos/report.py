@@ -1,7 +1,5 @@
 """Generate docs/reference/reliability.md from the reports of chaos runs."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import textwrap

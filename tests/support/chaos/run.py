@@ -4,8 +4,6 @@ Unlike `dfs chaos`, these runs also inject network, disk and clock faults, inclu
 limits. dfs.admin.chaos executes and checks them.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import dataclasses

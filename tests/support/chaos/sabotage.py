@@ -4,8 +4,6 @@ Usage: `python -m tests.support.chaos.sabotage PATCH ... dfs master --name m1`. 
 `dfs` are ignored.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -6,8 +6,6 @@ Each node's directory gets its own ext4 file system on a loop device, which requ
 system contains only what had been synced.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os
@@ -38,7 +36,7 @@ def is_permitted() -> bool:
             with SmallDisks([disk]) as disks:
                 disks.cut_power(disk)
                 return True
-        except (DfsError, OSError):
+        except DfsError, OSError:
             return False
 
 

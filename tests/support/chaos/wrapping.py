@@ -1,7 +1,5 @@
 """Run a daemon inside a wrapper module that patches dfs first."""
 
-from __future__ import annotations
-
 import runpy
 import sys
 

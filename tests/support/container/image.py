@@ -7,8 +7,6 @@ A release is built with `--pull`, on the Containerfile's default base. Unlike th
 Debian's security updates, and the apt sources that a derived image needs.
 """
 
-from __future__ import annotations
-
 import argparse
 import ast
 import fcntl

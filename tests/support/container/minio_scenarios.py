@@ -1,7 +1,5 @@
 """The image in Compose services that were written for MinIO. Only run.py can run these tests."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What the scenarios do with containers, and with the gateway in them."""
 
-from __future__ import annotations
-
 import io
 import json
 import random

@@ -6,8 +6,6 @@ starts ends with the run. It leaves only its empty cgroup, libpod_parent. Argume
 If IMAGE_ARCHIVE names a Docker archive of localhost/dfs:latest, that image is tested, and none is built.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The image under podman, with the commands of docs/admin/one-machine.md. Only run.py can run these tests."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Calls a CSI socket as the kubelet and the sidecars do."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import grpc

@@ -1,7 +1,5 @@
 """The driver's processes on this machine, with the calls that the kubelet would make."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -5,8 +5,6 @@ With the mode `mapped`, the pod has a user namespace and ID-mapped mounts, as a 
 `host`, it has neither. The working directory is the first DIRECTORY.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import errno

@@ -4,8 +4,6 @@ Machines 1 to 3 run a master and a chunk server with two disks. Machine 4 is a c
 files in /root/expected. Each scenario starts from a healthy cluster of this shape, and leaves one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import itertools

@@ -1,7 +1,5 @@
 """What an operator reads: the sections of docs/admin/recovery.md, and the text that `dfs admin recover` prints."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from dataclasses import dataclass

@@ -4,8 +4,6 @@
 retried. `load.py verify` compares every file that the log reports as stored with its expected content.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

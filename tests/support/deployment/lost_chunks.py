@@ -1,7 +1,5 @@
 """The rows of docs/admin/recovery.md about chunk servers and their disks."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The rows of docs/admin/recovery.md about lost files, power, masters and the secret."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from pathlib import Path

@@ -4,8 +4,6 @@ The root file system is a scratch directory. The host's /usr, /sys and /proc/sys
 only the journal's units and empty targets, so nothing outside the scratch directory is changed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The mistakes of "If a step goes wrong" in docs/reference/backup.md. Each scenario ends in the newest state."""
 
-from __future__ import annotations
-
 import re
 
 from tests.support.deployment.drill import CLIENT, MASTERS, Drill

@@ -1,7 +1,5 @@
 """The recovery scenarios, by the section of docs/admin/recovery.md that they follow."""
 
-from __future__ import annotations
-
 from tests.support.deployment import lost_chunks, lost_masters, mistakes
 from tests.support.deployment.drill import Scenario
 

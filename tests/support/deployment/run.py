@@ -1,7 +1,5 @@
 """Run the deployment scenarios. They need root, FUSE, cgroup v2, iproute2, systemd, pipx and a package index."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

@@ -4,8 +4,6 @@ Two things differ from real machines. The machines share /opt and /usr/local, so
 downloaded wheels. And no SSH server runs, so `scp` is performed as `cp` between their root directories.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

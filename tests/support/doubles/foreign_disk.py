@@ -1,7 +1,5 @@
 """Disks of Windows and macOS: a double that needs no privileges, and a real NTFS image."""
 
-from __future__ import annotations
-
 import builtins
 import errno
 import io

@@ -1,7 +1,5 @@
 """Makes the local file system behave like one with fewer features."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

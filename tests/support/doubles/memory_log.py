@@ -6,8 +6,6 @@ It passes tests/contract/test_replicated_log.py: all masters apply committed com
 with a quorum commits, and every proposal completes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Collection, Coroutine, Mapping

@@ -3,8 +3,6 @@
 Replicas are memfd files, so sendfile works on them.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable, Iterable, Sequence

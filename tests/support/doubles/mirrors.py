@@ -1,7 +1,5 @@
 """A mirror without a source cluster, for the tests of monitoring."""
 
-from __future__ import annotations
-
 from dfs.net import messages as m
 from dfs.runtime.clock import SYSTEM_CLOCK
 

@@ -4,8 +4,6 @@ It keeps all fsynced state. For each unsynced directory entry and 512-byte secto
 version.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import random

@@ -1,7 +1,5 @@
 """An instrumented lock for testing races without sleeps."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor

@@ -9,8 +9,6 @@ empty. Kill the process at any time and call `lose_power`; an interrupted fsync 
 Only files of the modules passed to `install` are mirrored. They must write with `os.pwrite` or fsync whole files.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

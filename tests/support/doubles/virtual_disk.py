@@ -6,8 +6,6 @@ prefix of the later directory changes survives. Creating a directory is durable 
 nothing that it had passed to the kernel.
 """
 
-from __future__ import annotations
-
 import errno
 import fnmatch
 import os

@@ -5,8 +5,6 @@ to the machine in whose context it was scheduled, as do the callbacks that it sc
 never run, and a paused machine's are deferred, so a kill needs no cooperation from the killed code.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import heapq

@@ -5,8 +5,6 @@ There is no ordering between connections. Data blocked by a partition is retrans
 reset is lost, which leaves a half-open connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import random

@@ -4,8 +4,6 @@ Usage: `python -m tests.support.erasure.breakpoints DIRECTORY dfs chunk --name c
 step waits while DIRECTORY has a file of that name. The rest of its daemon keeps running.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

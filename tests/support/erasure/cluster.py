@@ -1,7 +1,5 @@
 """A cluster for the code 4+2: six chunk servers in three racks."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import re

@@ -1,7 +1,5 @@
 """Find out from the leader's survey how files are stored."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from dfs.client import DfsClient

@@ -1,7 +1,5 @@
 """Long-lived readers of one tree: a mount, an S3 client, a library client with a key, and one of an earlier release."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import itertools

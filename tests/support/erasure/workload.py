@@ -1,7 +1,5 @@
 """The erasure coding workload of swarm and chaos runs: change policies, and replace and read files that get coded."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import threading

@@ -1,7 +1,5 @@
 """Real programs that read ZIP archives."""
 
-from __future__ import annotations
-
 import io
 import os
 import shutil

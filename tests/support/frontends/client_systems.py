@@ -1,7 +1,5 @@
 """Run the command line and programs as a user of Linux, of a simulated macOS, of Wine, or of this system."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

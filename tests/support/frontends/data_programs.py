@@ -3,8 +3,6 @@
 Importing this module takes seconds, so tests import it when they run, not during collection.
 """
 
-from __future__ import annotations
-
 from concurrent.futures import ProcessPoolExecutor
 from functools import cache
 from multiprocessing import get_context

@@ -3,8 +3,6 @@
 python -m tests.support.frontends.expiry CLUSTER_INI ROOT DAY_SECONDS
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 

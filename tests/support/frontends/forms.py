@@ -1,7 +1,5 @@
 """POST forms and their policies, encoded as a browser and an application's server do."""
 
-from __future__ import annotations
-
 import base64
 import json
 

@@ -1,7 +1,5 @@
 """The HTTP server with a small application, in this process and on a real socket."""
 
-from __future__ import annotations
-
 import http.client
 import random
 import socket

@@ -1,7 +1,5 @@
 """A MinIO server on loopback, as the reference for the S3 gateway."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import http.client

@@ -4,8 +4,6 @@ It replaces tests/conftest.py, which needs Linux. The servers need Linux too, so
 calls that they make. The client under test runs in other processes, which get none.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

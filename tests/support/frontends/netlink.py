@@ -4,8 +4,6 @@ Chromium aborts its requests with ERR_NETWORK_CHANGED whenever an address is add
 with network namespaces do. It learns of that through a netlink socket, and works without one.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

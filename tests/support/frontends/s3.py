@@ -1,7 +1,5 @@
 """A `dfs s3` process for tests, and clients that can reach nothing but it."""
 
-from __future__ import annotations
-
 import http.client
 import os
 import re

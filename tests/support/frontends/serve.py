@@ -1,7 +1,5 @@
 """A `dfs serve` process for tests. Its log is a file next to its directory."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """A `dfs web` process for tests, an HTTP client that behaves like its page, and the page in headless Chromium."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

@@ -3,8 +3,6 @@
 Usage: python without_linux.py ARGUMENT..., or python without_linux.py -c PROGRAM ARGUMENT...
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import importlib

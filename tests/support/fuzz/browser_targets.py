@@ -1,7 +1,5 @@
 """Fuzz targets for what browsers send to the S3 gateway: CORS requests and POST forms. Bad input raises `S3Error`."""
 
-from __future__ import annotations
-
 import base64
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Fuzz targets for auxiliary on-disk files, the metrics port and the client's side of the handshake."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import os

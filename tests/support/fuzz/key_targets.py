@@ -1,7 +1,5 @@
 """Fuzz targets for the key file and the chunk tokens of access keys."""
 
-from __future__ import annotations
-
 from dfs.net.key_file import KeyFile
 from dfs.net.security.caller import Caller
 from dfs.net.security.key_tokens import Operation, check_key_token, read_scope, sign_key_token

@@ -4,8 +4,6 @@ Limits: a Tagging document has 128 KiB and 10 tags (50 for a bucket) of 128 + 25
 has 512 KiB and 1,000 rules, and is nested six levels deep.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from dfs.client.object_metadata import stored_tags

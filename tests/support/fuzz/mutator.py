@@ -3,8 +3,6 @@
 For coverage-guided fuzzing, see tests.support.fuzz.run.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator, Sequence
 

@@ -3,8 +3,6 @@
 `make fuzz` installs the required atheris. A failing input is printed and saved in build/fuzz; add it to a test.
 """
 
-from __future__ import annotations
-
 import importlib
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Fuzz targets for the credentials file and the Host header of the S3 gateway."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from dfs import paths

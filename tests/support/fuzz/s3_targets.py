@@ -1,7 +1,5 @@
 """Fuzz targets for the parsers of the S3 gateway. They report bad input with `S3Error`."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import msgspec

@@ -4,8 +4,6 @@ Targets fix up checksums that a fuzzer would never guess, in order to reach the 
 valid checksum must not crash a daemon either.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import struct

@@ -1,7 +1,5 @@
 """Fuzz targets for TLS, the handshakes inside it, and the secret file with numbered secrets."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

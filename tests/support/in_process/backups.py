@@ -1,7 +1,5 @@
 """An in-process cluster for backup tests: real services and files, and test-driven heartbeats, tasks and time."""
 
-from __future__ import annotations
-
 import dataclasses
 import io
 import os

@@ -1,7 +1,5 @@
 """Counts the chunks of an in-process cluster: the replicas on its chunk servers, and the inline chunks."""
 
-from __future__ import annotations
-
 from tests.support.in_process.cluster import MemoryCluster
 
 

@@ -1,7 +1,5 @@
 """An in-process chunk server for tests, with a real store and a loopback port but no heartbeats."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

@@ -7,8 +7,6 @@ Chunk servers send only one heartbeat, and the masters keep treating them as ali
 client behaves before the masters detect the failure.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

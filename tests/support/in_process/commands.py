@@ -1,7 +1,5 @@
 """Run `dfs` commands in this process against an in-process cluster, at any feature level."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """Interferes with a compaction pass of an in-process cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """A client that speaks the write-back protocol to masters in process."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from dfs.net import messages as m

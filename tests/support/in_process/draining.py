@@ -1,7 +1,5 @@
 """The storage of a chunk server with several disks, for tests of draining."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 from typing import cast

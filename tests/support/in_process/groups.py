@@ -1,7 +1,5 @@
 """An erasure group on in-process chunk servers. The test takes the part of the masters."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """A test harness in which a leader heals fake chunk servers under a fake clock."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Coroutine
 from typing import Any

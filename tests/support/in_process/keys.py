@@ -1,7 +1,5 @@
 """One in-process master with access keys, driven synchronously and without sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from typing import Any

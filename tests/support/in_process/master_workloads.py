@@ -1,7 +1,5 @@
 """A master in process with any number of files, and workloads on it. Each returns how many items it has processed."""
 
-from __future__ import annotations
-
 import gc
 import random
 from collections.abc import Awaitable, Callable

@@ -3,8 +3,6 @@
 `MasterTrio` holds the masters of a test, and `FakeChunkServer` sends them a chunk server's messages.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable, Collection

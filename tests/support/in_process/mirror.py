@@ -1,7 +1,5 @@
 """Two in-process clusters for the tests of mirrors, with generated histories and an independent comparison."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -1,7 +1,5 @@
 """A replicated state with one client, whose invariants are checked after every command."""
 
-from __future__ import annotations
-
 import dfs.master.assembly  # noqa: F401 - declares the reads, whose paths `followed` resolves
 from dfs.errors import Overloaded
 from dfs.master.admin.export import export_lines, import_pieces

@@ -1,7 +1,5 @@
 """A cluster with its administrator's shell and an S3 gateway without HTTP, for the tests of saved settings."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from contextlib import chdir, closing, contextmanager

@@ -1,7 +1,5 @@
 """A Kubernetes API server in this process, with just enough for the driver's requests and for Helm's `lookup`."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import ssl

@@ -1,7 +1,5 @@
 """The main process of the node: it starts Kubernetes, and exits if a component does. node.py starts it."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Temporary control groups, which become the root of the node's cgroup namespace."""
 
-from __future__ import annotations
-
 import contextlib
 import tempfile
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Render the Helm chart with the real `helm`."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,8 +1,6 @@
 """Claims of dfs volumes, and pods that use them. No image of the sidecars is available, so this module stands in for
 the provisioner and the resizer: it calls the controller's socket, and creates the PersistentVolume."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import uuid

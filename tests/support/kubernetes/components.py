@@ -1,7 +1,5 @@
 """The configuration files and command lines of the Kubernetes components."""
 
-from __future__ import annotations
-
 import json
 import secrets
 import subprocess

@@ -1,7 +1,5 @@
 """The steps of scenarios.py that test the CSI driver with the real kubelet."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Container images on the node. There is no registry, so they are imported from archives."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

@@ -1,7 +1,5 @@
 """The mounts and the network of the node, which keep Kubernetes from changing the host. Runs in the new namespaces."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Commands for the cluster. They run in the node's namespaces, where the environment selects the cluster."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """Continuous S3 load that checks every response against a model of the bucket. No request is retried."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import itertools

@@ -1,7 +1,5 @@
 """Observation and partitioning of the traffic between pods, all of which the node routes."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import struct

@@ -3,8 +3,6 @@
 All its files are in one directory. When its first process ends, the kernel ends the others and frees the namespaces.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

@@ -1,7 +1,5 @@
 """The state of the release's pods, as the API server and the kubelet report it."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 Installing Debian's containerd would start a service and replace Docker's copy, so only ordinary tools are installed.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

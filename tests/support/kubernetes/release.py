@@ -1,7 +1,5 @@
 """The Helm release under test, and the `dfs` commands that an administrator runs in its pods."""
 
-from __future__ import annotations
-
 import json
 
 from tests.support.container.image import NAME as IMAGE

@@ -1,7 +1,5 @@
 """Test the Helm chart on a one-node Kubernetes cluster in private namespaces. It needs root, apt and micromamba."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

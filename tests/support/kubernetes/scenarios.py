@@ -1,7 +1,5 @@
 """Install the chart, operate it under S3 load, and check the results. This runs on the node; see run.py."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """The step of scenarios.py that upgrades a release with the CSI driver from the chart and the image of 0.6.0."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The default storage class: local persistent volumes that are created in advance, because there is no provisioner."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.support.kubernetes import kubectl

@@ -1,7 +1,5 @@
 """Run the examples of a task page, and print their output, from which the page can be updated."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from pathlib import Path

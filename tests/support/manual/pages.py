@@ -1,7 +1,5 @@
 """The task pages, and the examples in their `console` blocks."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from dataclasses import dataclass

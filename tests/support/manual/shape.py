@@ -1,7 +1,5 @@
 """The shape of an output: its words, without the values that differ from run to run."""
 
-from __future__ import annotations
-
 import re
 
 _UNIT = r"(?: ?(?:[KMGT]iB|bytes?|B|ms|min|[smhd])|[KMGT])\b"

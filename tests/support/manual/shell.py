@@ -4,8 +4,6 @@ The shell has its own network, mount and PID namespaces, so the examples can use
 behind. tests/integration/manual/TOPIC.sh prepares what the page takes for granted.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

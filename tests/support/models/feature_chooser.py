@@ -1,7 +1,5 @@
 """Random commands for object trees, tree steps, compaction, snapshot schedules and access keys (feature level 3)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -4,8 +4,6 @@ The model favours simplicity over speed. Each change builds a new attribute tupl
 root after each link.
 """
 
-from __future__ import annotations
-
 import stat
 from typing import Any, NamedTuple
 

@@ -4,8 +4,6 @@ The model favours simplicity over speed. File content is a list that is sliced, 
 are checked after a command, which is rolled back if it exceeded one.
 """
 
-from __future__ import annotations
-
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar

@@ -3,8 +3,6 @@
 The model favours simplicity over speed: it keeps full paths in dicts and recomputes all derived values by scanning.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field, replace
 from typing import Any

@@ -5,8 +5,6 @@ This is a separate program so that a hung file system does not hang the test.
 Usage: random_file_operations.py DIRECTORY OPERATIONS SEED. Exits with 0 if all data and sizes matched.
 """
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 import os

@@ -1,7 +1,5 @@
 """A random generator of all kinds of commands, for tests that need no reference model."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """A random command generator for the replicated state, and helpers that read a state into plain values."""
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Callable
 from random import Random

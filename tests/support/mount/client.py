@@ -1,7 +1,5 @@
 """The client of a mount that a test drives in process."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

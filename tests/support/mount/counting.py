@@ -3,8 +3,6 @@
 A mount sends additional requests after a gap in its change feed, and when a time limit of its caches expires.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 from typing import Any, Final

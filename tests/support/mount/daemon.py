@@ -1,7 +1,5 @@
 """A mount daemon in process that a test can kill at any update of its handover state, and its successors."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from typing import Any

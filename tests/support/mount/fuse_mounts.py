@@ -4,8 +4,6 @@ All file operations run in subprocesses with a timeout. A watchdog kills the dae
 way to release processes that are blocked on them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import json

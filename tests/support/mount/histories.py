@@ -3,8 +3,6 @@
 The histories have no locks and no concurrent calls.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import ExitStack, contextmanager
 from itertools import count

@@ -1,7 +1,5 @@
 """A mount whose request handlers a test calls in place of the kernel."""
 
-from __future__ import annotations
-
 import os
 import struct
 from typing import Any

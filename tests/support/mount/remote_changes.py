@@ -1,7 +1,5 @@
 """What another client does to the files of a mount, and what it finds."""
 
-from __future__ import annotations
-
 from dfs.client import DfsClient
 
 

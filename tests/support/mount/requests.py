@@ -1,7 +1,5 @@
 """FUSE requests and replies that many tests of the mount build or decode."""
 
-from __future__ import annotations
-
 import struct
 from typing import Any
 

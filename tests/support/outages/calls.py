@@ -4,8 +4,6 @@ A call takes a `World` and returns its whole answer. Its name begins with the in
 operation or route that it covers.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import re

@@ -1,7 +1,5 @@
 """Fail chosen requests of every client in this process, at once, as if their retries had used up the timeout."""
 
-from __future__ import annotations
-
 import enum
 import threading
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A small tree in an in-process cluster, and every interface to it. Listings have pages of two entries."""
 
-from __future__ import annotations
-
 import io
 import itertools
 import json

@@ -4,8 +4,6 @@ A rate is the mean over the loops from 30 s into the fault, followed by the slow
 `killed` if that ran before, and otherwise to the pace of the loops.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Scrape the daemons' metrics, and evaluate deploy/alert-rules.yml over the samples with promtool."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import re
@@ -25,7 +23,7 @@ def scrape(address: str) -> Samples:
         with closing(http.client.HTTPConnection(address, timeout=INTERVAL_S - 1)) as connection:
             connection.request("GET", "/metrics")
             text = connection.getresponse().read().decode()
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         text = ""
     used = set(re.findall(r"\w+", RULES.read_text()))
     found = re.findall(r"^(\w+)(?:\{(.*)\})? (\S+)$", f"{text}\nup {int(bool(text))}", re.MULTILINE)

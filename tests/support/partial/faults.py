@@ -4,8 +4,6 @@ Each entry takes the site and a machine, and returns a context manager during wh
 a second machine that can be blamed instead.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -3,8 +3,6 @@
 Each step writes, reads back and compares, with the default timeouts and without retries, and is logged as a `Step`.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

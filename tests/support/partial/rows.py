@@ -1,7 +1,5 @@
 """Run one row of the tables: apply its condition, observe the load, `dfs status` and the alerts, and end it."""
 
-from __future__ import annotations
-
 import re
 import statistics
 import time

@@ -3,8 +3,6 @@
 The cluster has the default timeouts. This process is a fifth host on the network, which monitors the others.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

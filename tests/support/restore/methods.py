@@ -4,8 +4,6 @@ Each is a context manager that backs up the source, and yields a new cluster int
 `scratch` is an empty directory for the backup.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

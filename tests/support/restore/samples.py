@@ -3,8 +3,6 @@
 No sample has a default value, so a restored one is equal to its original only if the backup has kept it.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """The clusters of the restore drill. Each has a mount, and a shell in which the documented commands work."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

@@ -4,8 +4,6 @@ Each runs in its own process, because these libraries start threads and read glo
 of the library. The endpoint and the credentials come from the environment and are passed explicitly.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from importlib.resources import files

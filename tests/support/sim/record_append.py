@@ -6,8 +6,6 @@ Everything runs in one thread. A call can fail in three ways: the request is los
 took effect, or the receiver crashes in the middle of a write.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc
@@ -323,7 +321,7 @@ class SimAppender:
         self._world.is_appending = True
         try:
             answer, _ = self._world.call("client", tail[1], AppendRecords(tail[0], b"", group), b"".join(records))
-        except (TailClosed, ConnectionFailed):
+        except TailClosed, ConnectionFailed:
             self._world.is_appending = False
             self._tail = None
             self._open(tail[0])
@@ -475,7 +473,7 @@ class TailWorld:
                 request = ReadTail(tail.handle, b"", len(content) - base, 1 << 20)
                 try:
                     reply, payload = self.call("client", head, request, b"")
-                except (ConnectionFailed, TailClosed, ChunkNotFound):
+                except ConnectionFailed, TailClosed, ChunkNotFound:
                     return
                 assert isinstance(reply, ReadTailReply)
                 if not reply.lengths:

@@ -1,7 +1,5 @@
 """Removes a guard from the product by editing the source of one function, in memory."""
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import textwrap

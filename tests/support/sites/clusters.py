@@ -1,7 +1,5 @@
 """Start the two sites. Each has a network namespace, three masters, a chunk server and a mount."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

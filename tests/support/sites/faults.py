@@ -1,7 +1,5 @@
 """Faults that hit a paused pull. Each then completes the pull, with another run if necessary, and checks the target."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 from abc import ABC, abstractmethod

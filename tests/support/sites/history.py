@@ -7,8 +7,6 @@
 | large, sparse, new, same-size-and-mtime | Always the same kinds, so that every pull makes all types of requests. |
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 from pathlib import PurePosixPath

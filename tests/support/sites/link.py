@@ -1,7 +1,5 @@
 """A veth pair that carries all traffic between two network namespaces, and no other traffic."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Iterator

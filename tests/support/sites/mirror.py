@@ -1,7 +1,5 @@
 """One mirrored directory: take snapshots at the source, pull them, and compare the sites through their mounts."""
 
-from __future__ import annotations
-
 import itertools
 import subprocess
 from pathlib import Path

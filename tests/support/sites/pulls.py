@@ -1,7 +1,5 @@
 """Control a `dfs snapshot pull` process at the target site, which runs under stepped_cli.py."""
 
-from __future__ import annotations
-
 import json
 import socket
 import subprocess

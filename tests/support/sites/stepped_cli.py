@@ -4,8 +4,6 @@ Before each request, and after sending a mutation but before reading its reply, 
 FD and waits for a byte. Meanwhile, no other thread starts a request.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

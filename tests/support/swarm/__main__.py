@@ -1,7 +1,5 @@
 """Run the swarm test: `python -m tests.support.swarm [--seed N] [--minutes M] [--jobs J] [--feature NAME]`."""
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import secrets

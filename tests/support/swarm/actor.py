@@ -4,8 +4,6 @@ Only its owner changes a file or a name, one operation at a time, so the order o
 switches between interfaces, and everyone reads and lists through any of them at any time.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math

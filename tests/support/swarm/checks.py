@@ -6,8 +6,6 @@ from its start on unless it is known to have had no effect. A mount may find rem
 miss new ones. The actors and the final comparison wait for it to catch up, which bounds that delay.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter, defaultdict

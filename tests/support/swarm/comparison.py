@@ -1,7 +1,5 @@
 """Compare what all interfaces show of a directory with what the cluster holds."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

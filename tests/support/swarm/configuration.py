@@ -3,8 +3,6 @@
 Each dimension has its own random generator, so a new feature or threshold leaves the rest of a seed unchanged.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable, Iterator
 

@@ -1,7 +1,5 @@
 """The dashboard as an interface: the requests that its file browser sends."""
 
-from __future__ import annotations
-
 import http.client
 import io
 import zipfile

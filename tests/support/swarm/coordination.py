@@ -3,8 +3,6 @@
 Each round has mounts of its own, because some faults end them. The fault hits the first mount.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import random

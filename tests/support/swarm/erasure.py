@@ -1,7 +1,5 @@
 """Erasure-code the data of a swarm run under changing policies, and read it back without one server."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import stat

@@ -1,7 +1,5 @@
 """Perform the administrative events of a run with the real commands, while the clients stay connected."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import random

@@ -3,8 +3,6 @@
 They stay out of `Model.names`, because they can vanish under any other step. Everyone still reads and lists them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time

@@ -4,8 +4,6 @@ An operation states its own effect: the names that it binds to files, and the co
 need nothing else, so they do not change when an operation is added.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 import struct

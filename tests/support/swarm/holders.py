@@ -4,8 +4,6 @@ Each is a generator with four parts: before the copy, before the loss, during th
 a directory of its own, and raises `Failure` for a wrong result.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl
@@ -83,7 +81,7 @@ def holder(interface: type[Interface], *variants: str) -> Callable[[Any], Any]:
 def _quietly(call: Callable[[], object]) -> bool:
     try:
         call()
-    except (OSError, errors.DfsError):
+    except OSError, errors.DfsError:
         return False
     return True
 

@@ -3,8 +3,6 @@
 Paths are relative to the root of the run. `STYLES` names the calls that an interface has, and its ways to make each.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

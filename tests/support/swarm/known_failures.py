@@ -1,7 +1,5 @@
 """The faults that the swarm test finds and that are not fixed yet. Remove an entry together with its fault."""
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """What an actor does when the masters' metadata is copied, lost and restored."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """Pull snapshots of the swarm's tree into another directory of the cluster, and compare each with its source."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import itertools

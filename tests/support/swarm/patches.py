@@ -5,8 +5,6 @@ processes which dfs starts itself, such as a mount's daemon after a restart. Def
 move between modules; a name that no longer exists is an error.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import re

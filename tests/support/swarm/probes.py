@@ -3,8 +3,6 @@
 `patches.py` applies the functions of this module. The files of a mount are next to its mount point.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

@@ -4,8 +4,6 @@ As a program, `protocols.py PROTOCOL DIRECTORY NAME SEED` is one participant. It
 ends after its last turn, at its first error, or when its standard input is closed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import itertools

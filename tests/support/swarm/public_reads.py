@@ -1,7 +1,5 @@
 """The steps of the feature "public reads": an actor changes the policy of its home, and all send anonymous requests."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from urllib.parse import quote

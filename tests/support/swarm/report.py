@@ -1,7 +1,5 @@
 """Separate the known failures of a swarm run from the new ones, and describe the new ones."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterator, Sequence

@@ -4,8 +4,6 @@ The mount is a separate one, which sends a batch only when it must. All changes 
 follow a conflict are rejected. `coordination.py` has the late changes that are independent.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import random

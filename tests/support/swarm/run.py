@@ -4,8 +4,6 @@ The directory has the configuration. It gets the cluster, the mounts, the histor
 workload of `dfs chaos` runs alongside the actors, with its own checks.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 import signal

@@ -1,7 +1,5 @@
 """Run each seed in a process and a temporary directory of its own."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

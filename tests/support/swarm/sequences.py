@@ -3,8 +3,6 @@
 As a program, the module makes the pickled call on its standard input, and prints the pickled result.
 """
 
-from __future__ import annotations
-
 import os
 import pickle
 import random

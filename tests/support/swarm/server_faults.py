@@ -3,8 +3,6 @@
 `patches.py` applies the functions that read the flag files.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 import time

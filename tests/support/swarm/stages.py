@@ -1,7 +1,5 @@
 """The stages through which the harness leads the actors during the administrative events, passed in files."""
 
-from __future__ import annotations
-
 import enum
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The steps that an actor chooses from. `@step` adds one, with its weight and the feature that it needs."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

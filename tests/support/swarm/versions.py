@@ -3,8 +3,6 @@
 Only its owner locks or deletes a version, so each step knows its result. A version that may expire may also be missing.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A mount that the CSI driver serves as a static volume. Its faults hit the whole mount service."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import tempfile

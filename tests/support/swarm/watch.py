@@ -1,7 +1,5 @@
 """Watch the swarm's tree throughout a run, and compare the copy that its events give with the cluster."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterator

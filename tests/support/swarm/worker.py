@@ -4,8 +4,6 @@ It forks one process per actor, which stops when standard input is closed. With 
 compares all interfaces with each other instead. The harness itself never touches a mount, so it cannot hang on one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import multiprocessing
 import os

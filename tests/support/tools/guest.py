@@ -3,8 +3,6 @@
 The guest sees the host's files read-only, and is connected to the host's network namespace by a tap device.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

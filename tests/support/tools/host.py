@@ -1,7 +1,5 @@
 """Runs commands, and the code blocks of the manual, in the namespaces that `run` has entered."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

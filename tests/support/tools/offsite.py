@@ -1,7 +1,5 @@
 """Checks of the manual's recipes for backups to an S3 store. The store is a gateway that serves /store."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 The servers export /srv/dfs/projects. `OTHER` is the same directory on a second mount.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Run the manual's recipes for other tools on a cluster in private mount, network and PID namespaces."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

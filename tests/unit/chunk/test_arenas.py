@@ -1,7 +1,5 @@
 """Tests for limiting the number of malloc arenas that threads use."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

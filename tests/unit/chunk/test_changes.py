@@ -1,7 +1,5 @@
 """Tests for the replica change queue, which reports the latest state of each replica until acknowledged."""
 
-from __future__ import annotations
-
 from dfs.chunk.storage.replicas import Replica, ReplicaChanges
 from dfs.rules.ids import ChunkHandle
 

@@ -1,7 +1,5 @@
 """Tests that a chunk server checks token expiry against the cluster time, regardless of its own clock."""
 
-from __future__ import annotations
-
 import pytest
 
 from dfs.chunk.heartbeat import REPLY_AGE_MAX_S, ClusterFacts

@@ -1,7 +1,5 @@
 """Tests for chunk server startup, restart and shutdown."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

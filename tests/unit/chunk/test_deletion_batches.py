@@ -1,7 +1,5 @@
 """Tests that ordered deletions share an fsync, without weakening the checks before each."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Iterator

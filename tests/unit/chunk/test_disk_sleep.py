@@ -1,7 +1,5 @@
 """Tests that with `disk_sleep`, periodic work leaves an idle disk alone, and resumes when the disk is used."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

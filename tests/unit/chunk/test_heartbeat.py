@@ -3,8 +3,6 @@
 The masters are scripted and run behind real listeners. Tests call `beat` directly instead of waiting for intervals.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -1,7 +1,5 @@
 """Modes, owners and attribute values are parsed as the standard Linux tools parse them."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`--bwlimit` limits put, get and sync."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """The systemd units and the /etc/fstab line use options that dfs and systemd accept."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from pathlib import Path

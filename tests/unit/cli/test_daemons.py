@@ -1,7 +1,5 @@
 """The options of `dfs chunk` reach the daemon."""
 
-from __future__ import annotations
-
 import pytest
 from click.testing import CliRunner
 

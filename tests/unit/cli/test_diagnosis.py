@@ -1,7 +1,5 @@
 """Output and exit codes of `explain`, `doctor` and `admin report`, for healthy and degraded clusters."""
 
-from __future__ import annotations
-
 import codecs
 import contextlib
 import io

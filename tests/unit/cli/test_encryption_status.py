@@ -1,7 +1,5 @@
 """`status` and `key create` report the nodes that accept plaintext."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """What the commands say about erasure-coded data, given the leader's replies."""
 
-from __future__ import annotations
-
 import json
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Error reporting, exit codes, command lookup and transfer workers."""
 
-from __future__ import annotations
-
 import io
 import os
 import re

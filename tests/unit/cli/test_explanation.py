@@ -2,8 +2,6 @@
 
 # ruff: noqa: E501 - transcripts are as wide as the lines they quote
 
-from __future__ import annotations
-
 import textwrap
 
 import msgspec

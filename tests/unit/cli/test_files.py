@@ -1,7 +1,5 @@
 """The commands that change and describe files behave like their Unix counterparts."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

@@ -1,7 +1,5 @@
 """Chunk verdicts, output and exit codes of `fsck`."""
 
-from __future__ import annotations
-
 import io
 import json
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The repair and balance lines of `status`, and the parsing of rates in cluster.ini."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

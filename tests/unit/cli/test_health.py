@@ -1,7 +1,5 @@
 """`status` reports clock skew, unfinished upgrades, replicas at risk and daemons that exited."""
 
-from __future__ import annotations
-
 import io
 import json
 import re

@@ -1,7 +1,5 @@
 """`dfs help`: the overview, summaries, examples, topics, and the messages that cite topics."""
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import os

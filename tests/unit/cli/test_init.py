@@ -1,7 +1,5 @@
 """`dfs init` writes a valid, encrypted configuration and never overwrites one."""
 
-from __future__ import annotations
-
 import stat
 from pathlib import Path
 

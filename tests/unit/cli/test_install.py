@@ -1,7 +1,5 @@
 """The plan of `dfs install`, and its checks. Nothing here changes the machine; `make deployment` tests the effects."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

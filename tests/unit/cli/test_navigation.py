@@ -1,7 +1,5 @@
 """Text and JSON output of pwd, cd, ls, tree and find."""
 
-from __future__ import annotations
-
 import io
 import json
 from collections.abc import Callable

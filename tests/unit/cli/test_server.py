@@ -1,7 +1,5 @@
 """What `dfs server` decides before it starts. tests/differential/test_minio_server.py compares it with MinIO."""
 
-from __future__ import annotations
-
 import os
 import re
 

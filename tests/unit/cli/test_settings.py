@@ -1,7 +1,5 @@
 """Cluster discovery, user settings, `up`, `status` and shell completion."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import io

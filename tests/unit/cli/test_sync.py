@@ -1,7 +1,5 @@
 """The operands, options and messages of `dfs sync`."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

@@ -1,7 +1,5 @@
 """put, get, append, cat, head and tail behave like their Unix counterparts and write only to their targets."""
 
-from __future__ import annotations
-
 import errno
 import io
 import json

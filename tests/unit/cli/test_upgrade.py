@@ -1,7 +1,5 @@
 """`admin finish-upgrade` warns before it acts and lists the nodes that are not ready."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of chunk allocation deadlines, server exclusion and connection pool eviction."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

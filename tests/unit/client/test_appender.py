@@ -1,7 +1,5 @@
 """Tests of the appender with slow callbacks, at the thread limit and after a fork."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from concurrent.futures import Future

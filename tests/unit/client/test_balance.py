@@ -1,7 +1,5 @@
 """The choice of a replica by load, and the length of the pieces of a read."""
 
-from __future__ import annotations
-
 import pytest
 
 from dfs.client.read.balance import MEMORY_FACTOR, Balancer, Split

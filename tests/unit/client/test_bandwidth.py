@@ -1,7 +1,5 @@
 """A bandwidth limit paces every byte of a client smoothly, and is not taken for a fault of a server."""
 
-from __future__ import annotations
-
 import os
 import socket
 import time

@@ -1,7 +1,5 @@
 """Tests of what a failed mutation reports about its outcome."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of chunk writes over real sockets: all replicas are stored, and failures name the right server."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Tests of merge planning: small extents are merged, large ones are kept, and no byte is lost."""
 
-from __future__ import annotations
-
 import itertools
 
 from hypothesis import given

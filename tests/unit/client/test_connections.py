@@ -1,7 +1,5 @@
 """Tests that interrupted connections, and connections inherited across a fork, are never reused."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

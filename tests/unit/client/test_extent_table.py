@@ -1,7 +1,5 @@
 """Tests that a reader finds the extent at any offset, whether the masters answer by byte range or by extent index."""
 
-from __future__ import annotations
-
 import random
 from bisect import bisect_right
 from itertools import accumulate

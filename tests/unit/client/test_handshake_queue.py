@@ -1,7 +1,5 @@
 """A burst of threads connects to a master a few at a time, and the wait does not count against that master."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import threading

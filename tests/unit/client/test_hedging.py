@@ -1,7 +1,5 @@
 """Tests of the hedge delay and the budget for hedged reads."""
 
-from __future__ import annotations
-
 import pytest
 
 from dfs.client.read.chunks import (

@@ -1,7 +1,5 @@
 """Leftover copies of cluster.ini and of the secret never take precedence over the installed files."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

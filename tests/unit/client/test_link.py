@@ -1,7 +1,5 @@
 """The client's estimate of its link, and the limit on streams."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that local files are read completely, written atomically and never left partial."""
 
-from __future__ import annotations
-
 import errno
 import io
 import os

@@ -1,7 +1,5 @@
 """Tests that local replicas are released at the thread limit, after cleanup errors and after a fork."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Tests that a download appears atomically, inherits mode and owner, and leaves nothing after a kill."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import stat

@@ -1,7 +1,5 @@
 """Tests of the order in which a client sends lock and unlock requests."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of how clients and chunk servers remember the masters' addresses."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Tests of call IDs, retries and session renewal."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from unittest.mock import MagicMock

@@ -1,7 +1,5 @@
 """An object has one size and one ETag for one content, also while records are appended to it."""
 
-from __future__ import annotations
-
 import pytest
 
 from dfs.client.object_metadata.record import metadata_of

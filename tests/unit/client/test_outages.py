@@ -1,7 +1,5 @@
 """A client that has reached its cluster waits for the network, and says so once."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

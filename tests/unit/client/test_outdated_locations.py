@@ -1,7 +1,5 @@
 """Reads that were planned from the same outdated locations, such as the pieces of a stream, fail over only once."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import dataclass

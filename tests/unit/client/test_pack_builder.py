@@ -1,7 +1,5 @@
 """The layout of small files in shared chunks."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

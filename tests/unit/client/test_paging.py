@@ -1,7 +1,5 @@
 """The request that follows each kind of page."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace as Entry
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """Tests of ordering, cancellation and progress counting in parallel transfers."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Tests that the pieces read from the page cache and the remaining plan cover exactly the requested range."""
 
-from __future__ import annotations
-
 import os
 import random
 

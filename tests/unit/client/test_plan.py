@@ -1,7 +1,5 @@
 """Tests of the client's policies: chunking, read plans, backoff and server order."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import pytest

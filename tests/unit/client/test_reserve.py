@@ -1,7 +1,5 @@
 """Tests that chunks are preallocated only as needed and never used after they expire."""
 
-from __future__ import annotations
-
 import time
 from typing import cast
 

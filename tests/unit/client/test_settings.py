@@ -1,7 +1,5 @@
 """Tests that settings are saved durably and privately, and that a damaged file gives a clear error."""
 
-from __future__ import annotations
-
 import json
 import stat
 from pathlib import Path

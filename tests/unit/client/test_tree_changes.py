@@ -1,7 +1,5 @@
 """Tests of tree comparison, including rename detection."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from random import Random
 

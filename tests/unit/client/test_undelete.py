@@ -1,7 +1,5 @@
 """Undelete of a directory restores the entries that were deleted below it, in the real client and in the fake."""
 
-from __future__ import annotations
-
 import io
 
 import pytest

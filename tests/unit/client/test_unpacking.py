@@ -1,7 +1,5 @@
 """Tests of read runs and repack plans for arbitrary file layouts."""
 
-from __future__ import annotations
-
 import random
 from contextlib import suppress
 from pathlib import Path

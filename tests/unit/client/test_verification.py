@@ -1,7 +1,5 @@
 """Tests of the results that `dfs admin masters --verify` derives from the masters' checksums."""
 
-from __future__ import annotations
-
 import pytest
 
 from dfs.client.api.admin import MasterAnswer

@@ -1,7 +1,5 @@
 """`dfs versions lock` locks current files, and `dfs versions set` reports those that need it."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

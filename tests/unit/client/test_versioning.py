@@ -1,7 +1,5 @@
 """`DfsClient.versioning` and `dfs versions` list, restore and delete the versions of a path."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import re

@@ -1,7 +1,5 @@
 """The commands that errors and warnings about versioned directories suggest have the stated effect."""
 
-from __future__ import annotations
-
 import re
 import shlex
 

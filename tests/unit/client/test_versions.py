@@ -1,7 +1,5 @@
 """`DfsClient.versions` finds a path in the trash and in snapshots, and the commands say how to bring it back."""
 
-from __future__ import annotations
-
 import io
 import itertools
 import json

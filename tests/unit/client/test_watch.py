@@ -1,7 +1,5 @@
 """The decisions of a watch: which paths it looks up, and which events it reports."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of upload keepalives and of abandoning an upload."""
 
-from __future__ import annotations
-
 import threading
 from typing import cast
 

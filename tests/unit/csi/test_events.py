@@ -1,7 +1,5 @@
 """The reports of changes that were not applied become events of their claims. `make kubernetes` uses the real API."""
 
-from __future__ import annotations
-
 import base64
 import dataclasses
 import threading

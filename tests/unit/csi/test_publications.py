@@ -1,7 +1,5 @@
 """Two PersistentVolumes with one handle and path share a mount only if they name the same Secret."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

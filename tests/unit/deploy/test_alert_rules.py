@@ -1,7 +1,5 @@
 """Every alert fires for the faulty one of two clusters and names it, and none fires for healthy ones."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

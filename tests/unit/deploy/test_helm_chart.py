@@ -1,7 +1,5 @@
 """The Helm chart renders a configuration and commands that dfs accepts. `make kubernetes` runs it on a real cluster."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -1,7 +1,5 @@
 """docs/reference/cli.md and the man page contain the current help of every command; `make docs` updates them."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

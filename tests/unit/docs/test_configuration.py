@@ -1,7 +1,5 @@
 """Tests that docs/reference/configuration.md lists every key with its actual default and range."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import re

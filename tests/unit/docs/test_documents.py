@@ -1,7 +1,5 @@
 """The headings, files, modules, tests and messages that the documentation refers to exist."""
 
-from __future__ import annotations
-
 import re
 from functools import cache
 from pathlib import Path

@@ -1,7 +1,5 @@
 """docs/reference/library.md matches the docstrings. `make docs` regenerates it."""
 
-from __future__ import annotations
-
 import ast
 import importlib
 import inspect

@@ -1,7 +1,5 @@
 """The limits in docs/reference/limits.md and the ports in docs/admin/cluster.md equal those in the source."""
 
-from __future__ import annotations
-
 import dataclasses
 import pkgutil
 import re

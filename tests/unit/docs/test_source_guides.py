@@ -1,7 +1,5 @@
 """The guides to the source name existing functions and paths, and the architecture page links to all internals."""
 
-from __future__ import annotations
-
 import ast
 import configparser
 import re

@@ -4,8 +4,6 @@ After an intended change, run `make docs` to regenerate the golden frames and th
 changed on the wire.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 from pathlib import Path

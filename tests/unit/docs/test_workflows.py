@@ -1,7 +1,5 @@
 """The GitHub workflows cannot run locally, so these tests check the rules that actionlint does not know."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

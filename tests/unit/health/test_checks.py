@@ -1,7 +1,5 @@
 """The health checks report each problem with its impact and fix, and report nothing for a healthy setup."""
 
-from __future__ import annotations
-
 import os
 import re
 import socket

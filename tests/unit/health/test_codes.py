@@ -1,7 +1,5 @@
 """docs/reference/messages.md and the alert rules agree with the codes of the health model."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The age of mirrors in the health checks, the commands and the metrics."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """A streamed response is the same whichever part of it a thread sends, and whichever part the event loop."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

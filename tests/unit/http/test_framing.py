@@ -1,7 +1,5 @@
 """The HTTP server hands a body to the application only as the client framed it, and answers each request in order."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 import socket

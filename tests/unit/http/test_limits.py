@@ -1,7 +1,5 @@
 """Tests of the HTTP server's limits, with real sockets and a small application in this process."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """The HTTP server follows its host name, unless that would expose plaintext to the network."""
 
-from __future__ import annotations
-
 import socket
 from unittest import mock
 

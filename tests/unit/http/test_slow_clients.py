@@ -1,7 +1,5 @@
 """A response that waits for its client holds no slot and little memory, and still arrives whole."""
 
-from __future__ import annotations
-
 import random
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """`build_master`: the order of observers, the routing table, the task runner, and the paths that the harnesses take."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The leader's child processes: what they see, how they fail, and when they are killed."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """One wrong clock among masters and chunk servers has no effect, and the cluster status reports it."""
 
-from __future__ import annotations
-
 import math
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """The conditions under which a master stops serving."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import cast
 

@@ -1,7 +1,5 @@
 """Work per item does not grow with the number of files. Measured in calls; bench/scale/linear.py measures time."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Iterable, Mapping

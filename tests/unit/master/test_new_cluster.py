@@ -1,7 +1,5 @@
 """A cluster that is created with `encrypt = yes` never has the feature level at which nodes accept plaintext."""
 
-from __future__ import annotations
-
 from dfs.chunk.heartbeat import ClusterFacts
 from dfs.errors import Overloaded
 from dfs.net import messages as m

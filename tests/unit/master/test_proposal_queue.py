@@ -1,7 +1,5 @@
 """Each mutation is answered directly from the log's callback, with its result or error, and every wait is bounded."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

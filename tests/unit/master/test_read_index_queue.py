@@ -1,7 +1,5 @@
 """Each read is answered from the state at the time leadership is confirmed, and every wait is bounded."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The master's replies to clients: each request and error, leader changes, and calls with an unknown outcome."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from typing import Any

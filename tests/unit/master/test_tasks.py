@@ -1,7 +1,5 @@
 """The leader's background tasks: one run of each, and the loop that runs them."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Coroutine

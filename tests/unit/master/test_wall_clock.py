@@ -1,7 +1,5 @@
 """Grace periods and limits still work after the masters accepted a wall-clock time far in the future."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any

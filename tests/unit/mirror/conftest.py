@@ -1,7 +1,5 @@
 """Two clusters per module, and a directory of its own for each test."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

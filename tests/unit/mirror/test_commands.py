@@ -1,7 +1,5 @@
 """`dfs snapshot diff`, `pull` and `promote`, and the procedures of the manual."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import time

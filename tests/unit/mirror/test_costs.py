@@ -1,7 +1,5 @@
 """The requests and the file data of a pull follow the change."""
 
-from __future__ import annotations
-
 import os
 from types import SimpleNamespace
 

@@ -3,8 +3,6 @@
 SEEDS=500 runs more.
 """
 
-from __future__ import annotations
-
 import contextlib
 from random import Random
 

@@ -1,7 +1,5 @@
 """One entry that cannot be pulled stops nothing else."""
 
-from __future__ import annotations
-
 import itertools
 import os
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """A mirror keeps what its source has lost, and what it needs after an outage."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """What happens when a pull is interrupted, overtaken or refused."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import stat

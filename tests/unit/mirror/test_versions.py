@@ -1,7 +1,5 @@
 """Mirrors of versioned directories: versions, locks and settings, failover and failback."""
 
-from __future__ import annotations
-
 import stat
 from random import Random
 

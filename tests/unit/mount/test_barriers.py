@@ -1,7 +1,5 @@
 """A daemon that cannot tell path resolution from kernel stacks says so once."""
 
-from __future__ import annotations
-
 import io
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Any plan of a commit gives the file the content that the program sees, within the limits of a call."""
 
-from __future__ import annotations
-
 import random
 import tracemalloc
 

@@ -1,7 +1,5 @@
 """Mount point checks, unmounting, the mount helpers, and failed or cancelled mounts."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

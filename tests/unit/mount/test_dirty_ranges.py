@@ -1,7 +1,5 @@
 """Layers of dirty ranges read and commit like a plain byte array."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

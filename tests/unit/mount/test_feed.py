@@ -1,7 +1,5 @@
 """The change feed invalidates the kernel's caches, also when the feed itself fails."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 import time

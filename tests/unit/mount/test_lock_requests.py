@@ -1,7 +1,5 @@
 """Lock requests that race with closes, outages and thread exhaustion."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import nullcontext
 from types import SimpleNamespace

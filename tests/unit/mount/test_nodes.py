@@ -1,7 +1,5 @@
 """The node table: one node per inode, stable request paths, and removal with the last reference."""
 
-from __future__ import annotations
-
 import os
 import time
 

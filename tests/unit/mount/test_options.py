@@ -1,7 +1,5 @@
 """Parsing of mount options, and the mapping of errors to errno."""
 
-from __future__ import annotations
-
 import errno
 import re
 

@@ -1,7 +1,5 @@
 """What becomes of uncommitted changes, for each combination of facts."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """The write-back queue follows the speed of the link."""
 
-from __future__ import annotations
-
 import pytest
 
 from dfs.mount.write_back import pace

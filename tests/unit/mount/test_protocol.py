@@ -1,7 +1,5 @@
 """Requests recorded from a real kernel are parsed, and replies have the layout of linux/fuse.h."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Holes are reported as by a file system with blocks."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 from hypothesis import given

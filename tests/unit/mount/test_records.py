@@ -1,7 +1,5 @@
 """The record store survives its process, and reuses slots."""
 
-from __future__ import annotations
-
 import os
 import random
 import subprocess

@@ -1,7 +1,5 @@
 """The handover state on disk."""
 
-from __future__ import annotations
-
 import os
 import stat
 from pathlib import Path

@@ -3,8 +3,6 @@
 A socket that preserves message boundaries stands in for /dev/fuse.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

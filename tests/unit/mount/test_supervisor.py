@@ -1,7 +1,5 @@
 """The supervisor survives its daemons, also when signals race with their exit."""
 
-from __future__ import annotations
-
 import json
 import platform
 import re

@@ -1,7 +1,5 @@
 """A delayed truncation tells the bytes it removed from those stored later."""
 
-from __future__ import annotations
-
 import pytest
 
 from dfs.mount.truncation.extent_comparison import Erase, Replace, resolve

@@ -1,7 +1,5 @@
 """The write-back view agrees with a model of the directories, whatever it has forgotten or only filtered."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections import Counter

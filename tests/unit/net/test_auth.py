@@ -1,7 +1,5 @@
 """Tests for secret files, key derivation and access tokens."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

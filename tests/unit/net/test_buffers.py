@@ -1,7 +1,5 @@
 """Tests that `BufferPool` reuses a buffer only when nothing refers to it."""
 
-from __future__ import annotations
-
 from dfs.net.blocking.stream import SMALL_SIZE, BufferPool
 
 SIZE = 4 * SMALL_SIZE

@@ -1,7 +1,5 @@
 """Tests for frame encoding, incremental parsing and the rejection of invalid frames."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Tests for the key file and the access key credential."""
 
-from __future__ import annotations
-
 import os
 import pickle
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests for the secret file with numbered secrets, its reloading, and the steps of a rotation."""
 
-from __future__ import annotations
-
 import codecs
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that the local socket leaks no file descriptors, and answers retired messages with `unsupported`."""
 
-from __future__ import annotations
-
 import array
 import os
 import socket

@@ -1,7 +1,5 @@
 """Tests for type code registration, header validation and compatibility between releases."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from hypothesis import given

@@ -1,7 +1,5 @@
 """Tests for the resolver's caching during DNS failures, and for its address ordering."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

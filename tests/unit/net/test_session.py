@@ -1,7 +1,5 @@
 """Tests for the handshake state machine: authentication, version negotiation and endpoint binding."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest
@@ -173,7 +171,7 @@ def test_a_flipped_bit_anywhere_changes_nothing_or_makes_the_handshake_fail(
 
     try:
         feed(second, flipped(feed(first, flipped(feed(second, flipped(first.start(), 0)), 1)), 2))
-    except (DfsError, ValueError):  # a changed magic number implies a different hello length
+    except DfsError, ValueError:  # a changed magic number implies a different hello length
         assert not second.is_done
     else:  # the bit was in an unused proof; another one matched the dialled endpoint
         assert step == 1

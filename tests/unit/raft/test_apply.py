@@ -1,7 +1,5 @@
 """Tests of fatal errors while applying log entries, and of reading a stopped master's data directory."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

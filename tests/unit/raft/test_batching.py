@@ -1,7 +1,5 @@
 """Tests of the adaptive batching delay."""
 
-from __future__ import annotations
-
 from dfs.raft.batching import BACKOFF_MAX, BATCH_WAIT_S, BatchDelay
 
 SLOW_S, FAST_S = 2 * BATCH_WAIT_S, 0.5 * BATCH_WAIT_S

@@ -1,7 +1,5 @@
 """Tests of the rules for membership changes, and of the configurations in the log and in checkpoints."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests that a checkpoint is loaded only if it is intact, and that a failed write never replaces a good one."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

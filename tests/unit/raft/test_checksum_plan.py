@@ -1,7 +1,5 @@
 """Tests of what the masters conclude from their state checksums."""
 
-from __future__ import annotations
-
 from itertools import product
 
 import pytest

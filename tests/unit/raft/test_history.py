@@ -1,7 +1,5 @@
 """Tests that a master stops if, and only if, its log has diverged from the leader's, including after restarts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of the rules by which a master rejects a cluster.ini or a peer's disk."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests of the join protocol for a master with an empty disk, and of the staleness bound."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

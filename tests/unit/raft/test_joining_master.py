@@ -1,7 +1,5 @@
 """Tests of the messages that a master with an empty disk may handle and send, on a single node."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that the Raft journal replays exactly what was durable, discards torn tails and rejects corruption."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

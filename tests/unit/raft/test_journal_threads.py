@@ -1,7 +1,5 @@
 """Tests of the Raft journal's threads: failure to start one, a bug in the writer, and shutdown during a batch."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator

@@ -21,8 +21,6 @@ docs/internals/testing.md lists the main defects. These are the others, each wit
 Other modules of this directory test the workarounds that belong to the journal, the links and the message filter.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

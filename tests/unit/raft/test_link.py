@@ -1,7 +1,5 @@
 """Tests that a Raft link accepts only authenticated, intact and ordered data from a master of the same cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

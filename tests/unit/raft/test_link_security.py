@@ -1,7 +1,5 @@
 """Tests for certificate binding, secret numbers and the refusal of plaintext on Raft connections."""
 
-from __future__ import annotations
-
 import pytest
 
 from dfs.errors import AuthenticationFailed, ProtocolError

@@ -3,8 +3,6 @@
 docs/internals/testing.md and test_library_defects.py list the library defects that they guard against.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of the rules by which two masters compare the origins of their states."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of operator errors around membership changes, on real Raft nodes. The simulation covers the faults."""
 
-from __future__ import annotations
-
 import pytest
 
 from dfs.errors import Conflict

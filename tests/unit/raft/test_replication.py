@@ -1,7 +1,5 @@
 """Tests of the commit rule and of quorum-first replication."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

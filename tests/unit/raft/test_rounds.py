@@ -1,7 +1,5 @@
 """Tests that a round succeeds exactly when a quorum has replied to that round."""
 
-from __future__ import annotations
-
 import pytest
 
 from dfs.raft.rounds import Round

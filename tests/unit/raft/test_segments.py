@@ -1,7 +1,5 @@
 """Tests that a copied journal is detected and an original is not, using real files and their file handles."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from pathlib import Path

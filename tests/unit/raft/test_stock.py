@@ -4,8 +4,6 @@ Each test asserts correct Raft behaviour and is expected to fail on the unmodifi
 has been fixed and the workaround can be removed. The tests use the library's own messages, without a network.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import pickle

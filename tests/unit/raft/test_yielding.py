@@ -1,7 +1,5 @@
 """A leader that limps yields to a master that is doing better, and only then."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

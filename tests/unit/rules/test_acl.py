@@ -1,7 +1,5 @@
 """Tests that ACLs and file modes stay consistent."""
 
-from __future__ import annotations
-
 import struct
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for CRC32C block checksums, their combination and the verification of unaligned ranges."""
 
-from __future__ import annotations
-
 import struct
 import subprocess
 import sys

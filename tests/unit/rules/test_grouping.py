@@ -1,7 +1,5 @@
 """The boundaries of groups. Each item is its own size."""
 
-from __future__ import annotations
-
 import pytest
 
 from dfs.rules.grouping import filled, grouped

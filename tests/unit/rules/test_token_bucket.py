@@ -1,7 +1,5 @@
 """Tests that the token bucket enforces its rate for any request size and pattern."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

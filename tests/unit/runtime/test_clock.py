@@ -1,7 +1,5 @@
 """Tests for clocks and deadlines."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that dfs's random numbers are independent of the application's generator."""
 
-from __future__ import annotations
-
 import random
 import subprocess
 import sys

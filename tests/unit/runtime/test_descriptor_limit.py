@@ -1,7 +1,5 @@
 """Tests for raising RLIMIT_NOFILE."""
 
-from __future__ import annotations
-
 import resource
 
 import pytest

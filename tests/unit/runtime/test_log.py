@@ -1,7 +1,5 @@
 """Tests for the log line format, escaping and log destinations."""
 
-from __future__ import annotations
-
 import io
 import logging
 import os

@@ -1,7 +1,5 @@
 """A log that cannot be written never blocks its callers, and says how many lines it has dropped."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

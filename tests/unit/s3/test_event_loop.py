@@ -1,7 +1,5 @@
 """The event loop answers a read exactly as a thread does, and leaves whatever is unusual to a thread."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

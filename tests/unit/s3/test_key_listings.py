@@ -1,7 +1,5 @@
 """Listings of another S3 server, and the keys in them that the gateway cannot store."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

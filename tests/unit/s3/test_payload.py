@@ -1,7 +1,5 @@
 """Tests of request bodies in all five encodings: a body is accepted whole, and no changed byte goes unnoticed."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import hmac

@@ -1,7 +1,5 @@
 """The tiers of the tests, their recorded durations and budgets, and the order of the modules."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

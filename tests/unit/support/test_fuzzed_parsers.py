@@ -1,7 +1,5 @@
 """Every parser returns a result or raises `DfsError` on mutated input. `make fuzz` is more thorough."""
 
-from __future__ import annotations
-
 import pytest
 
 from dfs.raft.storage.records import Kind, encode_head, encode_record

@@ -1,7 +1,5 @@
 """`make flaky` pauses only its own daemons, always resumes them, and leaves a test's own SIGSTOP in force."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

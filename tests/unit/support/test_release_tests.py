@@ -1,7 +1,5 @@
 """`make compat` runs the right tests of a release, and accepts only the listed failures."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

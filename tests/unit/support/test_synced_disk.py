@@ -1,7 +1,5 @@
 """Tests that the fsync mirror loses unsynced data; otherwise power loss tests of real processes would prove nothing."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that the virtual loop, disk and network reproduce the failure modes of real ones."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import threading

@@ -1,7 +1,5 @@
 """The fast listings of both sides agree with plain listings."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

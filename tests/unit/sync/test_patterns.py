@@ -1,7 +1,5 @@
 """Filter rules and pattern files. tests/differential/test_sync.py compares generated patterns with rsync."""
 
-from __future__ import annotations
-
 import pytest
 
 from dfs.errors import InvalidArgument

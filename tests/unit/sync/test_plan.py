@@ -1,7 +1,5 @@
 """A sync makes any two trees equal, also after an interruption at any point."""
 
-from __future__ import annotations
-
 import io
 import os
 import tempfile

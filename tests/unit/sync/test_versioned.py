@@ -1,7 +1,5 @@
 """`dfs sync`, `get` and `put` copy only the current files of a versioned directory."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that file handles distinguish a file from its copy."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Which names Windows refuses, and which names a file system may confuse."""
 
-from __future__ import annotations
-
 import sys
 import unicodedata
 

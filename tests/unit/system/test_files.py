@@ -1,7 +1,5 @@
 """Atomic replacement of local files: the order of fsync and rename, and what a failure leaves behind."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -1,7 +1,5 @@
 """The parser of the mount table, and the arguments of mount(2)."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

@@ -1,7 +1,5 @@
 """The client differs between operating systems only in dfs/system."""
 
-from __future__ import annotations
-
 import ast
 import errno
 import fcntl

@@ -1,7 +1,5 @@
 """Tests for restarting a daemon in place."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """The wrappers of dfs.system.users call `os` each time, so the tests of a program can replace its functions."""
 
-from __future__ import annotations
-
 import os
 from unittest import mock
 

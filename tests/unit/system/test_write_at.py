@@ -1,7 +1,5 @@
 """Tests for `write_at`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

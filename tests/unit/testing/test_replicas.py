@@ -1,7 +1,5 @@
 """Tests that `stored_in` finds exactly the replicas that a store holds."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of the detection of image and audio formats, and of text encodings."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the filter of a directory."""
 
-from __future__ import annotations
-
 import random
 from itertools import count
 

@@ -1,7 +1,5 @@
 """Tests of the sorted pages of a directory."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

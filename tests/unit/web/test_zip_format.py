@@ -1,7 +1,5 @@
 """The ZIP encoder, judged by `zipfile` and by the unzip and bsdtar that are installed."""
 
-from __future__ import annotations
-
 import io
 import stat
 import zipfile

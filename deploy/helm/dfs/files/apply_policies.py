@@ -37,7 +37,7 @@ def key_name(path: str) -> str:
 def policy_key_id(client: DfsClient, path: str) -> bytes | None:
     try:
         return settings_of(client.stat(path, with_xattrs=True))["policy"].key_id
-    except (NotFound, KeyError):
+    except NotFound, KeyError:
         return None
 
 

@@ -9,8 +9,6 @@ first. A tombstone is moved for as long as the volume that it refers to exists.
 Punching holes instead would free at most one block per 4 KiB record, and would fragment the volume.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

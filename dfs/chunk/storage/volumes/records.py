@@ -29,8 +29,6 @@ number of records, u64 size of the volume, all headers in order, and a CRC32C of
 deleted at any time; the volume is then scanned.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import errno

@@ -9,8 +9,6 @@ truncated, because damage to the last record looks the same. A volume with a bad
 drives remap a sector when it is next written. Small chunks that an older release stored as plain files stay so.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """Identify a backup among the newer copies that release 0.4 recorded, which have only a description."""
 
-from __future__ import annotations
-
 from dfs.net.messages import BackupFile, NewerCopy
 
 

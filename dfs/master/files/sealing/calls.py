@@ -1,7 +1,5 @@
 """The leader's requests to the chunk servers of a tail."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import TypeVar

@@ -7,8 +7,6 @@ Saving it automatically would make the restored state diverge from that copy. Un
 finish draining.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Awaitable, Callable

@@ -3,8 +3,6 @@
 Such a server's tail file is deleted only when the chunk has all its replicas, and one of them has just been verified.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 

@@ -6,8 +6,6 @@ Any reported length is therefore safe; the rules here aim to keep as many replic
 docs/internals/record-append.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

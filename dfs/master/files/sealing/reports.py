@@ -1,7 +1,5 @@
 """What the chunk servers report about their tails: the lengths of open ones, and which belong to a lost state."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 

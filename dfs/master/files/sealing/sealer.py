@@ -3,8 +3,6 @@
 dfs.master.files.sealing.plan chooses that length. The caller decides when to seal.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ A dead server delays appends by a few tenths of a second, until the next tail is
 by several seconds, until the seal leaves it out.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Iterable
 from typing import Final, TypeVar

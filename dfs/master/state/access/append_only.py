@@ -5,8 +5,6 @@ write or truncation at or beyond the end of a file, and a new mtime for a direct
 requires that no other key gains the write right on the file through the new name.
 """
 
-from __future__ import annotations
-
 from typing import Any, TypeVar
 
 from msgspec.structs import replace

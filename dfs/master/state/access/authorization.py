@@ -4,8 +4,6 @@
 nothing, and its errors do not depend on anything outside the key's directory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, TypeVar
 

@@ -4,8 +4,6 @@ A key without the govern right may use compliance mode for the longer of the dir
 retention in that mode, counted from each request. A multipart upload is checked at its completion.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from dfs.errors import AccessDenied

@@ -5,8 +5,6 @@ not be able to plant a setuid program, a file capability or a device, or to chan
 It may create whiteouts, as any Linux user may: their device number is 0:0, and a key cannot set another.
 """
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Callable, Iterable
 from itertools import chain, islice

@@ -5,8 +5,6 @@ undo it. A key's new files and copies therefore get a lower factor instead. They
 have had, and no upload fails at its end. Only a request to change the factor is refused.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

@@ -6,8 +6,6 @@ error text and fields that depend on the release that applied the command, so on
 Data that a load rebuilds, such as directory totals, is not covered.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import msgspec

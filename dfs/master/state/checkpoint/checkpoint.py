@@ -9,8 +9,6 @@ Derived data (directory totals, reference counts, replication goals, replica set
 load, so a loaded state is consistent by construction. Rows keep the table order, on which later commands depend.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

@@ -3,8 +3,6 @@
 The rules for new fields are in dfs.master.state.table.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from dfs.master.state.commands import BALANCE_AUTOMATIC, ORPHAN_GRACE_MS

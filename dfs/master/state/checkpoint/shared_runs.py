@@ -8,8 +8,6 @@ Block boundaries differ between masters, and the encoding does not depend on the
 unchanged block is handled in one step, both here and by the loader, which shares it again.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_right
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The directory trees in a checkpoint: their rows, in depth-first order, and the loader that rebuilds them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, groupby
 from operator import lt

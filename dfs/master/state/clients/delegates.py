@@ -6,8 +6,6 @@ because nothing can move a delegated directory. The ID of a mount with an access
 A revoked delegate has no subtrees and blocks nobody. Its row stays, so that its late changes are applied at most once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Final

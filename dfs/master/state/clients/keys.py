@@ -4,8 +4,6 @@ A revoked key stays in the table, so that its user gets a precise error and the 
 dropped when the table is full.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from heapq import nsmallest
 from itertools import takewhile

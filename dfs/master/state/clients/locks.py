@@ -14,8 +14,6 @@ Leases age only while a leader is serving: each `ExpireLocks` command carries th
 an outage of the masters nor a change of their clocks can therefore expire or extend a lease.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from collections.abc import Iterator
 from itertools import islice, takewhile

@@ -1,7 +1,5 @@
 """The recent rejections of deferred changes, for `dfs status`. They outlive the delegates that they belong to."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Final
 

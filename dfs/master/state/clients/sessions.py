@@ -12,8 +12,6 @@ replicas may be deleted. Uploads without an entry share a default cutoff (`horiz
 an abandoned chunk stays abandoned across leader changes.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ listed. Once a mount has stopped responding, only that *working set* stays block
 other clients remove there are recorded, because a name that came and went leaves no other trace.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final

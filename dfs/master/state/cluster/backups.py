@@ -1,7 +1,5 @@
 """The replicated record of the metadata backups and newer copies, and the pins that keep garbage for them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 from typing import Final, Protocol
 

@@ -1,7 +1,5 @@
 """The tables that store the timestamp of the last file change and the offset of the calendar time."""
 
-from __future__ import annotations
-
 from typing import Final, Protocol
 
 import msgspec

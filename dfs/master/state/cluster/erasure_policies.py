@@ -4,8 +4,6 @@ A policy belongs to a path. It follows renames, and outlives its directory, so t
 or a snapshot restore, and so that deleting a directory never makes its snapshots take more space.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 import msgspec

@@ -5,8 +5,6 @@ interval. Chunk servers store the latest mark. Masters that were rolled back lac
 whole epoch, however many commands they have applied since (docs/internals/recovery.md).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

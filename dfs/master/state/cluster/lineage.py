@@ -9,8 +9,6 @@ Adding a constant at a restore would repeat the numbers when the same copy is re
 already above the clock, they advance by a random step between SKIP_MIN and SKIP_MAX.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from typing import Final
 

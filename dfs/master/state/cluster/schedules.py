@@ -4,8 +4,6 @@ A schedule belongs to an inode, so it follows its directory through renames. It 
 it took, and never removes any other.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """The table of registered chunk servers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final

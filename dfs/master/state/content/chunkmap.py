@@ -9,8 +9,6 @@ bytes including its key and dict slot, and the map is sharded so that neither a 
 Unlike GFS (SOSP 2003, section 2.6.1), replica locations are part of the replicated state.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

@@ -8,8 +8,6 @@ Letting the last close win would lose the data that other clients have stored si
 give an exact order, but cost another Raft entry per rewrite, and a dead holder would stall other clients.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 

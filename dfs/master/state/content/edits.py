@@ -4,8 +4,6 @@ Every command that gives a file a new revision records an `Edit`, unless it repl
 edit one bit remains, so that its revision is not taken for such a replacement.
 """
 
-from __future__ import annotations
-
 import enum
 from collections import OrderedDict
 from collections.abc import Iterator

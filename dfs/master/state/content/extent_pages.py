@@ -6,8 +6,6 @@ is *pending* until a background step has updated or dropped its references, whic
 delete and setrep therefore take O(1) for a file of any length.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence, ValuesView
 from typing import Final, Protocol
 

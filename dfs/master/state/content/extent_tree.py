@@ -5,8 +5,6 @@ Every change has two steps: `cut` splits existing lists into extents and whole s
 into a new tree. Replacing a small range thus creates one page per level, and concatenation takes O(log extents).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Final, TypeAlias

@@ -13,8 +13,6 @@ Only `count`, `weight`, `is_paged` and `layout_revision` accept a paged list.
 A record with the handle `HOLE` has no chunk and reads as zeros.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple, TypeAlias

@@ -1,7 +1,5 @@
 """How erasure groups are stored in checkpoints and exports."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -4,8 +4,6 @@ Groups whose members are on the same servers and have the same targets share a *
 healthy shapes for 4+2, so the leader assesses the groups without visiting them. Only the chunk map modifies this table.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from typing import Final, NamedTuple

@@ -3,8 +3,6 @@
 They have ordinary entries in the chunk map, so the code that handles extents needs no special case for them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -4,8 +4,6 @@ All paths, revisions and the combined quota use are validated before any change.
 `commit_many`, in which none of them can fail any more.
 """
 
-from __future__ import annotations
-
 from dfs.errors import InvalidArgument, NotADirectory
 from dfs.master.state.handlers.content_commands import (
     attributes_at,

@@ -1,7 +1,5 @@
 """Handlers for the leader's commands that record metadata backups and pin their chunks (docs/internals/recovery.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """The handler for `CommitFiles`: a `CommitMany` whose reply has the new statuses."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from dfs.errors import LimitExceeded

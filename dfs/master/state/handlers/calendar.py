@@ -11,8 +11,6 @@ offset is part of checkpoints, backups and exports. A mount of an earlier releas
 that it has cached with a ctime in the future.
 """
 
-from __future__ import annotations
-
 from dfs.errors import InvalidArgument
 from dfs.master.state.cluster.schedules import Schedule
 from dfs.master.state.commands import SetCalendar

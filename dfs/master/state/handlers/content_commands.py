@@ -4,8 +4,6 @@ Each handler validates first and then modifies the state, so a handler that rais
 `commit_many` applies this rule per file: a file that fails is left unchanged, and the others are committed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from copy import copy
 from functools import partial

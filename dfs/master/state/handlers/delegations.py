@@ -5,8 +5,6 @@ is the delegate and whose owner is the delegation's number. It therefore shares 
 locks. A delegate's ID is a valid fencing token until the table forgets or fences that holder.
 """
 
-from __future__ import annotations
-
 from dfs.errors import Fenced, FileLocked, InvalidArgument
 from dfs.master.state.clients.locks import DELEGATED
 from dfs.master.state.commands import RevokeDelegations

@@ -1,7 +1,5 @@
 """Command handlers that grant and end directory delegations, and the allowances that come with them."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from dfs.errors import Conflict, Fenced, InvalidArgument

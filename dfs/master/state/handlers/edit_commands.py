@@ -3,8 +3,6 @@
 Each handler validates first and then modifies the state, so a handler that raises `DfsError` has changed nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from copy import copy
 

@@ -4,8 +4,6 @@ The leader plans from an earlier state, so each handler checks again that no chu
 `TrimReplicas` is in dfs.master.state.queries.groups.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Final
 

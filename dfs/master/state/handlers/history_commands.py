@@ -1,7 +1,5 @@
 """The commands that record the history and the lineage of the replicated state."""
 
-from __future__ import annotations
-
 from dfs.errors import InvalidArgument
 from dfs.master.state.clients.sessions import WRITER_ID_MAX
 from dfs.master.state.cluster.history import EPOCH_ID_MAX

@@ -4,8 +4,6 @@ Late changes without a conflict are applied. If all were rejected, a scheduled s
 undo its last changes.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from dfs import paths

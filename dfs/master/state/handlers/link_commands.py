@@ -6,8 +6,6 @@ All names of a file have identical records. A primary name, as in CephFS, would 
 for a snapshot that contains only some of the names.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from dfs import errors

@@ -1,7 +1,5 @@
 """Command handlers with which a directory receives the snapshots of another cluster (dfs.net.messages.mirrors)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import islice
 

@@ -3,8 +3,6 @@
 The changes come from a cluster that may be compromised, so none of them can reach outside the directory.
 """
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Iterator, Sequence
 from contextlib import nullcontext, suppress

@@ -3,8 +3,6 @@
 A promotion makes the masters rely on what the source has sent, so malformed entries are refused as they arrive.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from dfs.errors import Fenced, InvalidName, LimitExceeded

@@ -1,7 +1,5 @@
 """Validates the chunks and extents of a request, and adds its chunks to the chunk map."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Sequence
 from contextlib import suppress
 from typing import NamedTuple

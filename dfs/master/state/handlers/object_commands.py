@@ -3,8 +3,6 @@
 Each handler validates first and then modifies the state. `delete_many` applies this rule per entry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 

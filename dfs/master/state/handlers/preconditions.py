@@ -1,7 +1,5 @@
 """The `version` precondition of the commands that change the content of a file."""
 
-from __future__ import annotations
-
 from dfs.errors import Conflict
 from dfs.master.state import error_texts, file_extents
 from dfs.master.state.parts import StateParts

@@ -1,7 +1,5 @@
 """The handler for `CheckPut`, which only reads the state."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from dfs.errors import AlreadyExists, InvalidArgument, IsADirectory, TailOpen

@@ -6,8 +6,6 @@ copied range and is left alone. Records are changed in place, also where snapsho
 and times.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence

@@ -4,8 +4,6 @@ It works in bounded steps, like dfs.master.state.handlers.tree_steps. The trash 
 its entries move when they expire. Only the factor of a file changes, not its content, times or revision.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import defaultdict
 from collections.abc import Iterator

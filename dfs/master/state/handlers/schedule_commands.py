@@ -7,8 +7,6 @@ so a period gets at most one snapshot, whichever leaders propose it and however 
 one is taken, so neither an outage nor a failing schedule removes any.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import count
 

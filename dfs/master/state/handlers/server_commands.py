@@ -3,8 +3,6 @@
 The background tasks in `dfs.master` decide when to propose them.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from dfs.errors import Conflict, InvalidArgument, NotFound

@@ -8,8 +8,6 @@ first later change to a live path copies the nodes on that path. For restore, se
 Snapshots are the protection against a stolen access key, so only the cluster secret can change them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """The table of all commands. Importing a handler module runs the declarations in it, so each must be listed here."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from dfs.master.state.handlers import (  # noqa: F401

@@ -3,8 +3,6 @@
 Each handler validates first and then modifies the state, so a handler that raises `DfsError` has changed nothing.
 """
 
-from __future__ import annotations
-
 from copy import copy
 
 from dfs.errors import ChunkExists, Conflict, InvalidArgument, IsADirectory, LimitExceeded

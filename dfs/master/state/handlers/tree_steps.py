@@ -5,8 +5,6 @@ operation leaves no work behind on the masters. A step that raises `DfsError` ha
 first one fails, the step ends before that entry, and the next step reports the error.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final
 

@@ -3,8 +3,6 @@
 Each handler validates first and then modifies the state. Those that delete apply this rule per entry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import islice

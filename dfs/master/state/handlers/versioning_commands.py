@@ -1,7 +1,5 @@
 """The handler that changes the settings of a versioned directory."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from dfs.errors import Conflict, InvalidArgument, LimitExceeded, NotADirectory, NotPermitted

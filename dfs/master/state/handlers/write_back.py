@@ -7,8 +7,6 @@ A change that fails is rejected, and so are the later ones that depend on it. If
 delegate is *fenced*: all of its later changes are rejected.
 """
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Callable, Iterator
 from contextlib import suppress

@@ -12,8 +12,6 @@ lists. A file that has one extent before and after gets no layout revision, and 
 once the old chunk is unreadable, and must open the file again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -10,8 +10,6 @@ links, so both get new numbers. The old number is retired: a client that still u
 file.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from typing import Final

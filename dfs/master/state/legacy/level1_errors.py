@@ -9,8 +9,6 @@ Before you reword an error that a client mutation can raise at level 1, includin
 template, and put its present text in `LEVEL_1_TEXTS`. Never change an entry.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from dfs.errors import DfsError, Template

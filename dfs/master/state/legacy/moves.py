@@ -8,8 +8,6 @@ make it uncertain. A file may have left a deleted directory in a rename that is 
 have the same inode: one restored from a snapshot, and the original, which had been moved elsewhere.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple

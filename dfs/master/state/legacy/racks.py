@@ -1,7 +1,5 @@
 """Below feature level 6, the replicated state takes each rack label for a failure domain."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Collection
 

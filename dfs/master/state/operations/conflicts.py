@@ -1,7 +1,5 @@
 """Which directory delegations must be returned before a request is served. This follows from its declared paths."""
 
-from __future__ import annotations
-
 from dfs.master.state.clients.delegates import DelegateTable
 from dfs.master.state.operations.declarations import COMMANDS, OPERATIONS, Change, select
 from dfs.master.state.operations.lookups import is_set

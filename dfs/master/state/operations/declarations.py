@@ -22,8 +22,6 @@ The leader's own log commands use `leader_command`. Requests that are not logged
 handlers are also listed in the `component()` of their class.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

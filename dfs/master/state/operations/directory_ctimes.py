@@ -1,7 +1,5 @@
 """The ctimes of the directories in which a mutation works, for its `VersionedReply`. Nothing here fails."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from dfs.master.state.operations.declarations import COMMANDS

@@ -4,8 +4,6 @@ The append right suffices for a request that leaves all existing names and bytes
 multipart uploads (dfs.rules.upload_names). All paths here are resolved. The rules apply from `LEVEL_EFFECTS` on.
 """
 
-from __future__ import annotations
-
 from dfs.errors import DfsError
 from dfs.master.state.operations.rights import WRITE, Attempt
 from dfs.master.state.parts import StateParts

@@ -3,8 +3,6 @@
 Each takes a key's resolved request, and returns the request to serve or raises an error.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec.structs import replace

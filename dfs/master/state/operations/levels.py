@@ -1,7 +1,5 @@
 """What the leader does to a command before it proposes it, so that every master in the cluster understands it."""
 
-from __future__ import annotations
-
 from typing import TypeVar
 
 from msgspec.structs import replace

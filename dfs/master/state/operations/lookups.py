@@ -1,7 +1,5 @@
 """How a path field of a request is resolved: the `paths` property of a declaration."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -4,8 +4,6 @@ The masters resolve them, so resolution is atomic with the request and works for
 only resolved paths, except in the fields that their declarations mark as `LITERAL`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, TypeVar
 
@@ -143,7 +141,7 @@ def _item_followed(
         return _resolve(parts, message, lookup, file, within)
     try:
         path = _resolve(parts, message, lookup, file.path, within)
-    except (LinkLoop, NotFound):
+    except LinkLoop, NotFound:
         if isinstance(message, m.CommitTogether) or (file.path.startswith(INODE_MARK) and parts.level >= LEVEL_INODES):
             raise
         return file  # the handler fails this file and commits the others

@@ -3,8 +3,6 @@
 dfs.master.state.access.authorization enforces it. docs/reference/access.md lists the rules for users.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, TypeAlias

@@ -4,8 +4,6 @@
 at the declared paths. Afterwards it stores the copies of the files that have changed, and stamps their successors.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ An entry of the trash or of the unlinked list belongs to the directory from whic
 is inside if any of its names is.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The differences between two versions of a directory or a file. Whatever they share copy-on-write is skipped."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import reduce
 from itertools import islice

@@ -3,8 +3,6 @@
 The order is depth-first, with names in code point order and each directory before its subdirectories.
 """
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Iterator
 from typing import Final

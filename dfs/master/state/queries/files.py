@@ -1,7 +1,5 @@
 """Queries about the content of files."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 
@@ -99,7 +97,7 @@ def contents_of(parts: StateParts, paths: Iterable[str]) -> Iterator[tuple[str, 
             raise errors.InvalidName(f"{shown(path)}: a batch cannot address files by inode")
         try:
             node = parts.find(path)
-        except (errors.NotFound, errors.NotADirectory):
+        except errors.NotFound, errors.NotADirectory:
             continue
         if isinstance(node, File) and not node.attributes.is_regular:
             continue  # the client resolves each symbolic link with a separate request

@@ -1,7 +1,5 @@
 """The conditions under which a chunk may rely on its erasure group, or on its replicas again."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 

@@ -1,7 +1,5 @@
 """The cluster-wide limits that make writes fail in every directory."""
 
-from __future__ import annotations
-
 from dfs.master.state.file_extents import EXTENTS_TOTAL_MAX
 from dfs.master.state.parts import NODES_MAX, StateParts
 from dfs.net.parts import SIZE_TOTAL_MAX

@@ -1,7 +1,5 @@
 """Compare the replicated state with its other copies (dfs.master.state.cluster.lineage)."""
 
-from __future__ import annotations
-
 from dfs.master.state.cluster.lineage import NEVER_MS, SKIP_MAX
 from dfs.master.state.parts import StateParts
 from dfs.net import messages as m

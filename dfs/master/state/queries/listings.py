@@ -1,7 +1,5 @@
 """The status of a path, and the listings of directories, the trash, snapshots and quotas."""
 
-from __future__ import annotations
-
 from itertools import accumulate, islice
 
 from dfs import errors, paths

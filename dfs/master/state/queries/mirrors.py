@@ -1,7 +1,5 @@
 """The identity of snapshots across clusters, and the status of mirrors, which follows from their snapshots."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from hashlib import blake2b
 from itertools import islice

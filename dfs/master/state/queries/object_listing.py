@@ -5,8 +5,6 @@ before `a/x`, although the name `a` comes before `a-b`. The walk therefore holds
 name that sorts after the directory's keys. A page costs O(page size), wherever it starts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final, Generic, TypeVar
 
@@ -42,7 +40,7 @@ def list_objects(parts: StateParts, request: m.ListObjects) -> m.ListObjectsRepl
     check_listing(parts, request)
     try:
         root = parts.find(request.path)
-    except (NotFound, NotADirectory):
+    except NotFound, NotADirectory:
         root = None
     page = _ObjectPage(request)
     start = max(request.start, request.prefix) if isinstance(root, Directory) else None

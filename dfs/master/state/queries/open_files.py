@@ -1,7 +1,5 @@
 """Queries by which mounts follow their open files through edits, renames, deletions and restores."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """List what the timelines and origins of a versioned tree say about one time (dfs.master.state.versions.timeline)."""
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Iterator
 from typing import Final, NamedTuple

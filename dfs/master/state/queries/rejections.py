@@ -1,7 +1,5 @@
 """The rejections of deferred changes that an operator should know about."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from dfs.master.state.parts import StateParts

@@ -1,7 +1,5 @@
 """The space usage and replication counters of the cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 from dfs.master.state.content.chunkmap import Tally

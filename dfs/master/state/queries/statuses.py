@@ -1,7 +1,5 @@
 """Conversion of nodes to the `FileStatus` records of replies."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace

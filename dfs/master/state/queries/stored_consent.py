@@ -4,8 +4,6 @@ It is no field of `VersioningSettings`, which `ExpireVersions` logs. A mirror at
 source, and masters of release 0.6 stop at an unknown field in the log.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec
@@ -26,5 +24,5 @@ def encode_settings(settings: VersioningSettings, consent_days: int) -> bytes:
 def consent_days_of(history: Directory) -> int:
     try:
         return msgspec.msgpack.decode(dict(history.attributes.xattrs).get(SETTINGS_XATTR, b""), type=_WithConsent).days
-    except (msgspec.MsgspecError, UnicodeDecodeError):  # as in `settings_of`
+    except msgspec.MsgspecError, UnicodeDecodeError:  # as in `settings_of`
         return 0

@@ -4,8 +4,6 @@ An absolute link target starts at the root of the dfs namespace. A relative link
 location in the snapshot.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from dfs.errors import LinkLoop, NotFound

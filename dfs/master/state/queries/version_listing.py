@@ -3,8 +3,6 @@
 The order is that of dfs.master.state.queries.object_listing. A page costs O(page size), wherever it starts.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterator
 from itertools import groupby

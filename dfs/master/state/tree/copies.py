@@ -5,8 +5,6 @@ copy keeps the modification times, the attributes and the hard links among the n
 and the revision of a copy are always new, because caches and lifecycle rules rely on them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from dfs.errors import InvalidName

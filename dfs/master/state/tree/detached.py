@@ -3,8 +3,6 @@
 They cover the trash and the unlinked list (deleted files that may still be open on a mount).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from dfs.paths import INODE_MARK, ROOT

@@ -4,8 +4,6 @@ The unlinked list keeps files in case a mount has them open. Once the lease of a
 from the inode index, and its chunks are then released.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from dfs.master.state.tree.detached import detached_name, unlinked_path

@@ -5,8 +5,6 @@ of the last entry returned. If that entry has been removed, the walk resumes wit
 throughout is returned exactly once. A page costs O(page size), even in a directory with millions of entries.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple, TypeVar

@@ -10,8 +10,6 @@ A map from inode to node would give no ancestors for quotas, and go stale at eac
 files would need a Raft entry for each open, and FUSE reports no open for working directories or O_PATH descriptors.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple

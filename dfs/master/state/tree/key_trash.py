@@ -9,8 +9,6 @@ Entries are charged to an *account*, which is normally the ID of a key. What the
 goes to a second account of the key, which has no limits, and so gives way only on a full cluster.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Add and remove many hard links in one command, and update the other names of each file only once."""
 
-from __future__ import annotations
-
 from dfs.master.state.tree.namespace import Namespace, ResolvedPath
 from dfs.master.state.tree.nodes import File
 

@@ -10,8 +10,6 @@ files. Each name of a file with hard links has its own `File` record. `locate` r
 copies a change to the others, so totals, chunk references and snapshots need no special case.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass

@@ -10,8 +10,6 @@ a listing page costs O(page size), and all masters iterate in the same order. Bl
 history, so no result may depend on them.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence

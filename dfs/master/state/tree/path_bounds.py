@@ -7,8 +7,6 @@ check scans the subdirectories whose bound is too high, and on success tightens 
 result depends only on the tree, never on the cached bounds, so all masters agree.
 """
 
-from __future__ import annotations
-
 from dfs.errors import InvalidName
 from dfs.master.state.tree.nodes import Directory, Node, name_size
 from dfs.paths import PATH_DEPTH_MAX, PATH_SIZE_MAX, ROOT, shown, split

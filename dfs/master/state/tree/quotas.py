@@ -10,8 +10,6 @@ From feature level 4 on, the quota of a removed directory is set aside, and retu
 directory back. If an access key removed the directory, the quota returns with any directory that takes its path.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 A machine that resumes from a memory image leaves no other trace of the changes that it has lost.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final
 

@@ -9,8 +9,6 @@ The restore is atomic because until the last step no request can reach the subtr
 symbolic link or through a hard link (`Restore.check`). The command validates everything first, so no step can fail.
 """
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Final, Protocol

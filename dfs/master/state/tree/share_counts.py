@@ -3,8 +3,6 @@
 Only objects with more than one holder have a count, so a namespace without snapshots pays nothing for it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Final
 

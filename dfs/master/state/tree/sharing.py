@@ -11,8 +11,6 @@ through them may be modified. Checkpoints preserve which tables and nodes are sh
 docs/internals/snapshots.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 

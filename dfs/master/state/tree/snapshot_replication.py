@@ -7,8 +7,6 @@ one snapshot after the other would instead give each a full copy of its metadata
 A minimum factor per chunk would leave the snapshots untouched, but would outlive the snapshot that needed it.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby

@@ -3,8 +3,6 @@
 The snapshots of one directory are the entries of its *snapshot directory*, which users see as `DIRECTORY/.snapshot`.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

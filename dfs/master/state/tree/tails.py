@@ -7,8 +7,6 @@ Tails are keyed by path. A command that moves or replaces a path is refused unti
 The tail of a file with hard links is registered under all of its names.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field

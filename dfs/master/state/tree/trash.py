@@ -1,7 +1,5 @@
 """Subtrees removed from the namespace: the trash, from which they can be undeleted, and those queued to be freed."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence

@@ -11,8 +11,6 @@ as long as that mount is silent, up to `RETENTION_MS`. They thus survive a suspe
 Time is measured by a lease clock that advances only while a leader is serving, like that of the lock table.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict, deque
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Find the expired versions of a history, in bounded steps between which it may change."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import chain

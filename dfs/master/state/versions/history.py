@@ -4,8 +4,6 @@ The history repeats the directory's tree, with a directory for each name that ha
 with `HISTORY_MARK`. The current version is the live file. Lookups use only the tree, so they also work in snapshots.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import takewhile
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ A version is a copy of the file's record, not the moved file. Otherwise an open 
 change it, and the trash would lose the directories and symbolic links of a deleted tree.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from typing import NamedTuple

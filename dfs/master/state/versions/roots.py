@@ -5,8 +5,6 @@ The settings of a root are an attribute of its history, so snapshots and mirrors
 In a *mirrored* root, no rule applies and nothing expires, because a pull copies the history as files.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Final
 
@@ -91,7 +89,7 @@ def settings_of(history: Directory | None) -> VersioningSettings:
 def _decoded(xattrs: tuple[tuple[str, bytes], ...]) -> VersioningSettings:
     try:
         return msgspec.msgpack.decode(dict(xattrs).get(SETTINGS_XATTR, b""), type=VersioningSettings)
-    except (msgspec.MsgspecError, UnicodeDecodeError):  # a pull was interrupted before it set the attribute
+    except msgspec.MsgspecError, UnicodeDecodeError:  # a pull was interrupted before it set the attribute
         return VersioningSettings(VersioningState.ENABLED)
 
 

@@ -6,8 +6,6 @@ is *settled* once it has not changed for `SETTLE_US`, and stays so while it only
 of `dfs cp` and `dfs sync` have no versions.
 """
 
-from __future__ import annotations
-
 import enum
 
 from dfs.errors import InvalidArgument, NotPermitted

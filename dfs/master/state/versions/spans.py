@@ -4,8 +4,6 @@ A directory of a history has the *timeline* of its name, a bounded list of spans
 A mirror receives both from another cluster, so a malformed value counts as unknown.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import takewhile
 from typing import Final
@@ -53,7 +51,7 @@ _TIMELINE: Final = msgspec.msgpack.Decoder(list[Span])
 def origin_in(attributes: Attributes) -> NameOrigin:
     try:
         return _ORIGIN.decode(value) if (value := dict(attributes.xattrs).get(PAST_XATTR)) else NO_ORIGIN
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         return NO_ORIGIN
 
 
@@ -64,7 +62,7 @@ def with_origin(attributes: Attributes, origin: NameOrigin) -> Attributes:
 def timeline_in(attributes: Attributes) -> list[Span]:
     try:
         return _TIMELINE.decode(value) if (value := dict(attributes.xattrs).get(PAST_XATTR)) else []
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         return [ALL_UNRECORDED]
 
 

@@ -6,8 +6,6 @@ Requests for its paths wait until it ends, so the command is atomic for a direct
 Sweeps take turns. Those that share a path reach it in the order of their commands.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from itertools import islice
 from typing import Final

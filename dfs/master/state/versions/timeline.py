@@ -4,8 +4,6 @@ Invariant: at any time that no UNRECORDED or LOST span covers, the versions, tim
 Whatever discards a version or a record therefore leaves a span. Nothing is recorded before `LEVEL_TIMELINES`.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """A key without the write right adds files through the command line and the library, and changes none."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Iterator

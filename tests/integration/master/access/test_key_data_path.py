@@ -1,7 +1,5 @@
 """An access key reads and writes file data, and learns nothing about other bytes of the chunks that its files use."""
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Clients with an access key under failures: narrow tokens, revocation, rotation and connection limits."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import io

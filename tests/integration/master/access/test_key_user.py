@@ -1,7 +1,5 @@
 """A user who has only a key file works with a real cluster: CLI, library, sync, fsspec and mount."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """Run generated histories of the cluster: `--seed 17` traces one, and `--first 0 --count 1000` runs many."""
 
-from __future__ import annotations
-
 import argparse
 import logging
 import multiprocessing

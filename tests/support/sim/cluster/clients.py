@@ -1,7 +1,5 @@
 """What clients do: put files, append records, and copy chunks for the compactor."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from itertools import accumulate

@@ -1,7 +1,5 @@
 """Three real masters and simulated chunk servers on a virtual clock, without sockets or child processes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

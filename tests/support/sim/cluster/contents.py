@@ -1,7 +1,5 @@
 """The content of a chunk or a file. Data has no bytes, so content is a sequence of ranges of clients' writes."""
 
-from __future__ import annotations
-
 from typing import NamedTuple, TypeAlias
 
 ZEROS = "zeros"  # stands for the write in a hole

@@ -1,7 +1,5 @@
 """The end of a history: without faults, the cluster must heal what can be healed, and then free all its space."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """The real deletion queue of a chunk server, on a simulated disk and network."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """What a simulated chunk server stores. Data has no bytes: only a length, and the blocks that are intact."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import NamedTuple

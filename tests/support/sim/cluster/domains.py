@@ -1,7 +1,5 @@
 """A naive model of the failure domains that follow from the registry. It shares no code with dfs.rules.protection."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import lru_cache
 

@@ -1,7 +1,5 @@
 """The files that one state of the masters must have. It knows no extents, and shares no code with the state machine."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from dfs.net import messages as m

@@ -8,8 +8,6 @@ model has no hard links, inline chunks or deferred changes of a mount. Each file
 record; tests/sim/test_tail_seeds.py covers concurrent appenders and retries.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import defaultdict
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Generated histories of file changes, administration, faults and recoveries, after which the cluster must converge."""
 
-from __future__ import annotations
-
 import asyncio
 
 from dfs.net import messages as m

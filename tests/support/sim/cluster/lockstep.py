@@ -1,7 +1,5 @@
 """Runs blocking code in virtual time. Its thread and the event loop take turns, so a seed still replays exactly."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future

@@ -4,8 +4,6 @@ Commands take time to commit, a deposed leader learns of that late, and a lost l
 committed by the next one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

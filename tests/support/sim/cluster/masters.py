@@ -1,7 +1,5 @@
 """A real master with all its background tasks, on a simulated machine."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

@@ -1,7 +1,5 @@
 """Copies of the metadata, with what the oracle must remember about each of them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import cached_property

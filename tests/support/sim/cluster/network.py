@@ -1,7 +1,5 @@
 """The machines of the simulation, and the calls between them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Coroutine

@@ -15,8 +15,6 @@ The leader is not blamed for a fault that it cannot have noticed, such as the lo
 verification.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections import defaultdict

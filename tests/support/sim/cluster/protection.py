@@ -6,8 +6,6 @@ dead, and a lost replica until the leader has been told. A replica stops countin
 command blamed for a change of liveness or failure domains between its proposal and its commit.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

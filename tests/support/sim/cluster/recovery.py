@@ -3,8 +3,6 @@
 Each step also records the copies that dfs then promises to keep (docs/internals/recovery.md), as claims for the oracle.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Collection

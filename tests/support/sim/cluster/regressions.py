@@ -1,7 +1,5 @@
 """Past and planted faults, as mutations of today's code. `make sim ARGS=--regressions` searches for each of them."""
 
-from __future__ import annotations
-
 from dfs.master.admin.strays import StrayAdministration
 from dfs.master.backup.coordinator import BackupCoordinator
 from dfs.master.deletion.facts import FactFinder

@@ -1,7 +1,5 @@
 """The first steps of directed tests on a simulated cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeAlias
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """A simulated chunk server, which follows the protocol of dfs.chunk.heartbeat and dfs.chunk.tails.service."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The file versions that one state of the masters must have. It shares no code with dfs.master.state.versions."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ The masters choose the IDs, and which writes in place become versions. The oracl
 name at a time, and from then on accepts only the changes that a request or the settings justify.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 from typing import TYPE_CHECKING

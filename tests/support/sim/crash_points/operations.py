@@ -1,7 +1,5 @@
 """The multi-step client operations that `tests.support.sim.crash_points.world` interrupts."""
 
-from __future__ import annotations
-
 import io
 import tempfile
 from contextlib import AbstractContextManager

@@ -5,8 +5,6 @@ ones, running in an in-memory cluster, and the real background tasks and heartbe
 uninterrupted run counts the steps, so a newly listed operation is covered at every step automatically.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable, Iterator

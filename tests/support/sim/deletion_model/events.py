@@ -1,7 +1,5 @@
 """The events of the model other than deletions. Each function yields every (description, next state) of one kind."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from dfs.master.deletion.trust import Doubt

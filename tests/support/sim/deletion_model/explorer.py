@@ -1,7 +1,5 @@
 """Explore every history of a world breadth first, with the real `decide` as the only source of deletions."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field

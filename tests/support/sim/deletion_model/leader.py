@@ -1,7 +1,5 @@
 """Derive the facts for the real `decide` from a model state, as dfs.master.deletion.facts does from a real one."""
 
-from __future__ import annotations
-
 from functools import cache
 
 from dfs.master.deletion.rule import Facts, Form, Membership

@@ -1,7 +1,5 @@
 """The properties of a deletion. They read the true state of the model, and use neither the rule nor its facts."""
 
-from __future__ import annotations
-
 from tests.support.sim.deletion_model.state import VALID_LOOKING, Copy, Order, State
 
 LAST_COPY = "the last copy of needed bytes is deleted"

@@ -1,7 +1,5 @@
 """The state of the model: what the servers store, what the leader knows, and which metadata refers to the chunk."""
 
-from __future__ import annotations
-
 from typing import Any, Literal, NamedTuple
 
 from dfs.master.deletion.rule import Decision

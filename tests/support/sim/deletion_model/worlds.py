@@ -1,7 +1,5 @@
 """The worlds of the model. Each combines a few kinds of events, without a limit on how often they happen."""
 
-from __future__ import annotations
-
 from dfs.master.deletion.trust import Doubt
 from tests.support.sim.deletion_model import events as e
 from tests.support.sim.deletion_model.explorer import World

@@ -4,8 +4,6 @@
 `--mutation NAME` (or `all`) disables a safety mechanism and runs seeds until one detects it.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import functools

@@ -6,8 +6,6 @@
 4. If all disks are equally slow, the leader stays.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Simulated clients, and the history of their calls for the linearizability check."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Hashable

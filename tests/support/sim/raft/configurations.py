@@ -1,7 +1,5 @@
 """The reference model of membership, which derives each master's configuration from log entries alone."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from dfs.raft.configuration import CONFIGURATION, Configuration, Member, decode_configuration

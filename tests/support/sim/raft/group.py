@@ -1,7 +1,5 @@
 """A group of real Raft nodes in one event loop over loopback, which tests can start, stop, crash, isolate and wipe."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import tempfile
@@ -133,7 +131,7 @@ class RaftGroup:
             _, log = await self.leader()
             try:
                 return await log.propose(command, 5)
-            except (NotLeader, OutcomeUnknown):
+            except NotLeader, OutcomeUnknown:
                 assert time.monotonic() < deadline_s
                 await asyncio.sleep(POLL_S)
 

@@ -9,8 +9,6 @@ It checks Raft's safety properties (Ongaro's thesis, figure 3.2), durability and
 - A master's state is no staler than it reports.
 """
 
-from __future__ import annotations
-
 import bisect
 import hashlib
 from collections.abc import Callable, Iterable

@@ -5,8 +5,6 @@ configurations.py derives. At the end, an abandoned change must be completed or 
 whatever their cluster.ini says.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable

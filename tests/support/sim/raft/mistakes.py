@@ -7,8 +7,6 @@ Only one master at a time may lose its state. If two of three did, the masters w
 `restore_all` tests that case at the end of a run.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

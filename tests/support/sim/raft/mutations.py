@@ -12,8 +12,6 @@ No seed tests these guards in isolation:
 - The running log checksum triggers only if all other protections fail (tests/unit/raft/test_history.py).
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Callable, Iterator

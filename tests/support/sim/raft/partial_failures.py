@@ -1,7 +1,5 @@
 """The faults of masters that keep running but make little progress: slow and hanging disks, and one-way links."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

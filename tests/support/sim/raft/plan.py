@@ -7,8 +7,6 @@ At least half of the seeds redeliver messages, late and out of order. Real conne
 depend on that, and the duplicates exercise each check of incoming messages on its own.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """A group of real Raft nodes with the real state machine, whose data directories tests can restore."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable, Callable

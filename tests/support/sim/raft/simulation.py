@@ -4,8 +4,6 @@
 Trace one with `python -m tests.support.sim.raft`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

@@ -1,7 +1,5 @@
 """One Raft engine with its message filter, driven synchronously by a test, without a network or timers."""
 
-from __future__ import annotations
-
 import contextlib
 import tempfile
 import threading

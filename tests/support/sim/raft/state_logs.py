@@ -1,7 +1,5 @@
 """Random logs of all kinds of commands, with the checksum that the leader's state had after each entry."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -6,8 +6,6 @@ simulation has one thread, the journal's writer thread becomes delayed callbacks
 becomes an immediate dump that is written later with the real functions.
 """
 
-from __future__ import annotations
-
 import contextlib
 import queue
 import random

@@ -1,7 +1,5 @@
 """The check of the chaos workload for lock delegations detects damaged databases."""
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 from pathlib import Path

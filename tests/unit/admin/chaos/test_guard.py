@@ -1,7 +1,5 @@
 """The safety limits of `dfs chaos` allow a fault only if all metadata and data stay available."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The undo journal tolerates torn lines, a killed owner, a full disk and repeated steps."""
 
-from __future__ import annotations
-
 import errno
 import os
 import resource

@@ -1,7 +1,5 @@
 """The linearizability checker, tested on known histories and against a brute-force search."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import tracemalloc

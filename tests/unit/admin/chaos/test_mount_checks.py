@@ -1,7 +1,5 @@
 """The checks of the mount workload detect each kind of violation and accept every permitted history."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Daemons are controlled exactly as the user specified, and faults without an undo command are rejected."""
 
-from __future__ import annotations
-
 import errno
 import io
 import os

@@ -1,7 +1,5 @@
 """The report of `dfs chaos` matches the history, and its timeline is valid SVG."""
 
-from __future__ import annotations
-
 import io
 import math
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A fault plan is determined by its seed and stays within its limits."""
 
-from __future__ import annotations
-
 import random
 from itertools import pairwise
 

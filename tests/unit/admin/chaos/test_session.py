@@ -1,7 +1,5 @@
 """A chaos run is undone after SIGHUP, and despite another run's corrupt journal."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Each check of the swarm test accepts a correct history and rejects a wrong one."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A participant of the swarm test stops at its first error, because a mount reports a rejection only once."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

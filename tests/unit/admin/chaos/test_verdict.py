@@ -1,7 +1,5 @@
 """The chaos checks detect violations and accept valid histories."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A rehearsed restore reports exactly the files whose chunks are missing, and changes nothing."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

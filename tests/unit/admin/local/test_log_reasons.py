@@ -1,7 +1,5 @@
 """Extracting from a daemon's log why it exited or cannot join the cluster."""
 
-from __future__ import annotations
-
 import pytest
 
 from dfs.admin.local.log_reasons import exit_reason_in, group_by_message, join_failure_in

@@ -1,7 +1,5 @@
 """Ports allocated to one process are never allocated to another, even while they are unused."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """A daemon is found even without its pid file, and is never confused with another process."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """The delay before `dfs serve` restarts a child."""
 
-from __future__ import annotations
-
 from itertools import accumulate
 
 from dfs.admin.serve.supervisor import restart_delay_s

@@ -1,7 +1,5 @@
 """What `dfs serve` does with its directory before it starts any node."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

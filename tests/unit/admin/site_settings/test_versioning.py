@@ -1,7 +1,5 @@
 """Versioning and the govern right in saved settings."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the copy queue: deduplication, priorities, concurrency limits and failure reports."""
 
-from __future__ import annotations
-
 from dfs.chunk.replication.replicator import (
     COPY_WORKERS,
     FAILURE_TEXT_MAX,

@@ -1,7 +1,5 @@
 """A chunk server measures its links to other servers by the kernel's counters."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 from types import SimpleNamespace

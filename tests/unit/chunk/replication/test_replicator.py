@@ -3,8 +3,6 @@
 The sources are real chunk services with memory stores, on loopback. Each copy is one call of `run_once`.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -1,7 +1,5 @@
 """Tests that reads and repair combine the good blocks of damaged replicas, and that a killed repair loses nothing."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import random

@@ -1,7 +1,5 @@
 """Tests that a small chunk sent in one message reaches all servers of its chain or none."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

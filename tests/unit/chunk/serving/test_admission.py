@@ -1,7 +1,5 @@
 """Tests for the chunk server's table of rules, and for the tokens, limits and revocation of access keys."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections import Counter

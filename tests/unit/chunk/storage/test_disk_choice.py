@@ -1,7 +1,5 @@
 """Tests that new replicas are spread over a server's disks, and that the disks still fill evenly."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from contextlib import closing

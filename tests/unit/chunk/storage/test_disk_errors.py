@@ -1,7 +1,5 @@
 """Tests that an I/O error at any step fails the affected disk while the other disks keep serving."""
 
-from __future__ import annotations
-
 import errno
 import os
 import threading

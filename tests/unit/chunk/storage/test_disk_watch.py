@@ -1,7 +1,5 @@
 """Tests for disk monitoring: write latency probes, failure detection on idle disks and remounted disks."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A draining disk takes no new data, and is reported as drained only when everything on it is elsewhere."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import threading

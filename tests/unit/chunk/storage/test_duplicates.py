@@ -1,7 +1,5 @@
 """Tests for duplicate replicas on one server, and for chunks that are re-replicated to a server that had them."""
 
-from __future__ import annotations
-
 import errno
 import os
 import threading

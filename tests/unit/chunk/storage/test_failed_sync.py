@@ -3,8 +3,6 @@
 The tests simulate Linux: a failed fsync marks the pages clean, and the next fsync succeeds without writing them.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Tests for FileStore with plain replica files: crashes, corruption, disk failures and operator mistakes."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests that group commit batches callers, and reports a failure only to the callers in the failed batch."""
 
-from __future__ import annotations
-
 import threading
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Tests that a moved data directory is accepted and a copied one is detected."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import json

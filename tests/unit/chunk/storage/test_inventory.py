@@ -1,7 +1,5 @@
 """Tests that replica files and volumes that vanish under a running server are all reported, and nothing else is."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Tests that the replica file format matches docs/internals/chunk-format.md and detects every flipped bit."""
 
-from __future__ import annotations
-
 import os
 import struct
 

@@ -1,7 +1,5 @@
 """Tests that a chunk server's history mark survives a restart and the loss of a disk."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from dfs.chunk.storage.marks import MARK_FILE, MarkFiles

@@ -1,7 +1,5 @@
 """Tests that a downgraded chunk server never modifies data written in a newer format."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import ModuleType
 

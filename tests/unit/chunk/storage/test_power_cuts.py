@@ -1,7 +1,5 @@
 """Tests that every acknowledged chunk survives a power failure."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import random

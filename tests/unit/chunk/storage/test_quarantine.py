@@ -1,7 +1,5 @@
 """Tests that a damaged replica is kept, reported and served until the leader orders its deletion."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

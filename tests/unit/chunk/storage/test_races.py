@@ -1,7 +1,5 @@
 """Tests for concurrent operations on one replica, and for failures at awkward moments."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

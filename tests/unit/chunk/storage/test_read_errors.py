@@ -1,7 +1,5 @@
 """Tests that a bad sector loses only the affected replica and does not fail the whole disk."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Tests that the replica index saves reading footers at startup, and never changes what a startup finds."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

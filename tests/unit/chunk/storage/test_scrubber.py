@@ -1,7 +1,5 @@
 """Tests for the scrubber: corruption detection, rate limiting, yielding to load and scheduling across restarts."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Tests for small chunk writes that share fsyncs, including while the disk hangs."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

@@ -4,8 +4,6 @@ After every step, the test checks the content of all replicas, their count, and 
 changes ends up with exactly the stored replicas.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import random

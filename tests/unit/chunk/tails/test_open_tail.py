@@ -1,7 +1,5 @@
 """Tests for open tails: only the head orders records, any failure closes the tail, and only healthy disks are used."""
 
-from __future__ import annotations
-
 import errno
 import gc
 import os

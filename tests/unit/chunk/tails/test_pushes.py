@@ -3,8 +3,6 @@
 The servers are real, run in this process and communicate over loopback.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import os

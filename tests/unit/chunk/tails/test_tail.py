@@ -1,7 +1,5 @@
 """Tests for record ordering, deduplication and the recovery of a tail file truncated at any byte."""
 
-from __future__ import annotations
-
 import struct
 from pathlib import Path
 from random import Random

@@ -1,7 +1,5 @@
 """Tests that sealing converts a tail into a complete replica, even if it is interrupted at any step."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os
@@ -234,7 +232,7 @@ def test_sealing_can_be_retried_after_a_transient_error_at_any_step(
             with failing_at(step, number, monkeypatch) as done:
                 try:
                     server.publish()
-                except (DiskFull, Overloaded):
+                except DiskFull, Overloaded:
                     assert server.store.replica(HANDLE) is None
                 else:
                     break

@@ -1,7 +1,5 @@
 """The audit log names HTTP clients and their denials, escapes names, and tells permanent deletes from others."""
 
-from __future__ import annotations
-
 import json
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """With `compliance_consent`, an access key uses compliance mode only for as long as the administrator allows."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

@@ -1,7 +1,5 @@
 """The watches of an access key are confined to the feed of its directory."""
 
-from __future__ import annotations
-
 from dfs.net import messages as m
 from tests.support.in_process.keys import World
 

@@ -1,7 +1,5 @@
 """A key without the write right may do whatever only adds, and can destroy, replace or hide nothing."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Iterator
@@ -88,7 +86,7 @@ class Requests:
     def _node(self) -> Any:
         try:
             return stat_path(self._world.state.parts, self._last)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
 
     def _value(self, name: str) -> Any:

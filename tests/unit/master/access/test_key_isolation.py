@@ -1,7 +1,5 @@
 """An access key learns and changes nothing outside its directory."""
 
-from __future__ import annotations
-
 import random
 import stat
 from typing import Any

@@ -1,7 +1,5 @@
 """Creating, rotating, revoking and importing access keys, their limits, and the audit log."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """No access key can ask for more replicas than the cluster can hold, which would leave it degraded."""
 
-from __future__ import annotations
-
 import pytest
 
 from dfs.master.raft_state import MasterState

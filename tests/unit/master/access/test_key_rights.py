@@ -1,7 +1,5 @@
 """Every request type against every set of rights. The expected rights are written out here, apart from the table."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Many access keys at their limits still leave room for another key and for the administrator."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import count, takewhile
 from typing import Any

@@ -1,7 +1,5 @@
 """A key that may delete can always delete: at its limit, its own oldest trash entries expire early."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

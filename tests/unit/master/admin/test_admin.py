@@ -1,7 +1,5 @@
 """Leadership transfer, checkpoints, stale reads and upgrades, over the in-memory log."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections.abc import Awaitable, Callable

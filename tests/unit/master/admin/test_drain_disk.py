@@ -1,7 +1,5 @@
 """`dfs admin drain-disk`, from the command through the leader to a chunk server."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import closing

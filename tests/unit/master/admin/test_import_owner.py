@@ -1,7 +1,5 @@
 """A state that root imports or restores belongs to the user that runs the master."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

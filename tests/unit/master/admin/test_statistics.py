@@ -1,7 +1,5 @@
 """The request statistics that the dashboard shows."""
 
-from __future__ import annotations
-
 import dfs.master.assembly  # noqa: F401 - imports the handlers, which declare the requests
 from dfs.master.state.operations.declarations import OPERATIONS
 from dfs.net import messages as m

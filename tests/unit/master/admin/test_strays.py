@@ -1,7 +1,5 @@
 """`dfs admin delete-strays` deletes only what no state that is still wanted refers to."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from dataclasses import replace

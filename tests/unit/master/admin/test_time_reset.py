@@ -1,7 +1,5 @@
 """`dfs admin reset-time` corrects the dates, and leaves every duration and every order as it was."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from itertools import permutations

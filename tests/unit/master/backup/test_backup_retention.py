@@ -1,7 +1,5 @@
 """Several metadata backups are kept: which ones, what is known about their chunks, and how they are deleted."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

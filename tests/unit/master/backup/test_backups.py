@@ -1,7 +1,5 @@
 """Metadata backups in process: the schedule, pins, healing, access, and a crash at every step of backup and restore."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import io

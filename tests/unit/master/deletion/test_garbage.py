@@ -1,7 +1,5 @@
 """Per-server delete queues, and the planner that fills them from the state's garbage."""
 
-from __future__ import annotations
-
 import pytest
 
 from dfs.master.deletion import garbage

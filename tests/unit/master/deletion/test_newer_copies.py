@@ -1,7 +1,5 @@
 """A copy of the metadata that is newer than the restored state stays restorable until an administrator gives it up."""
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Read the source of dfs, and check that every deletion passes through dfs.master.deletion with explicit guards."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The history of marks is bounded. tests/sim/test_rollback_scenarios.py tests the detection of a rollback."""
 
-from __future__ import annotations
-
 import pytest
 
 from dfs.master.state.cluster import history

@@ -1,7 +1,5 @@
 """The decision for each kind of copy. tests/sim/test_deletion_model.py checks that these decisions are safe."""
 
-from __future__ import annotations
-
 from itertools import product
 
 import pytest

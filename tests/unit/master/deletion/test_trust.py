@@ -1,7 +1,5 @@
 """The trust value: what each doubt forbids, and which reason an operator sees."""
 
-from __future__ import annotations
-
 from itertools import permutations
 
 import pytest

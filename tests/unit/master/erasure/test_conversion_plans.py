@@ -1,7 +1,5 @@
 """Erasure policies, and the plans and placements that follow from them, on a real state without data."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from random import Random

@@ -1,7 +1,5 @@
 """Lock delegations at the masters: granting, recall, revocation, expiry and fencing."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Every request that could observe a mount's unsent changes recalls its delegation, and no other does."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """The order in which the leader serves lock waiters, and the locks that access keys take in snapshots."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

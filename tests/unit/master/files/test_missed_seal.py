@@ -1,7 +1,5 @@
 """Tails on servers that were unreachable when the tail was sealed on the others."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

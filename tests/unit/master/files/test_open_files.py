@@ -1,7 +1,5 @@
 """The leader's side of feature level 3: open files, the change feed by inode, tails by inode, and file times."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 

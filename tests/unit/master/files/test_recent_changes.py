@@ -1,7 +1,5 @@
 """Subscribers to the change feed receive every change by other sessions, or a gap notification."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Tracing extents back through the copies that compaction has made."""
 
-from __future__ import annotations
-
 import pytest
 
 from dfs.errors import LimitExceeded

@@ -1,7 +1,5 @@
 """Tests that placement in a large cluster keeps the rack and space rules, and examines a bounded number of servers."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable

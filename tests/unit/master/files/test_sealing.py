@@ -1,7 +1,5 @@
 """The seal length covers all acknowledged records and keeps as many replicas as possible."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """Every tail that is due gets sealed, however many other tails are unreachable."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import cast
 from unittest.mock import AsyncMock

@@ -1,7 +1,5 @@
 """The masters apply a batch of deferred changes in order and once, and do not trust the mount that sends it."""
 
-from __future__ import annotations
-
 import pytest
 
 from dfs.master.admin.export import export_lines, import_pieces

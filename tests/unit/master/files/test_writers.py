@@ -1,7 +1,5 @@
 """The space of puts that can never commit is reclaimed quickly, and that of live puts never is."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from typing import Any

@@ -1,7 +1,5 @@
 """Balancing equalizes utilization, terminates, and never moves data back and forth."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

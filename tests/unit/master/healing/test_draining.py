@@ -1,7 +1,5 @@
 """Draining, maintenance, removal and balancing of chunk servers, and avoidance of slow ones."""
 
-from __future__ import annotations
-
 import pytest
 
 from dfs.errors import Conflict, InvalidArgument, NotEnoughServers, NotFound, Overloaded, Retry

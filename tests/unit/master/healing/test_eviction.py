@@ -1,7 +1,5 @@
 """Replicas that do not fit on the other disks of their server move to other servers without losing redundancy."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.in_process.healing import Scene, run

@@ -1,7 +1,5 @@
 """Where and when the members of a 4+2 group are rebuilt."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from dfs.master.healing.group_health import GroupHealth

@@ -1,7 +1,5 @@
 """The leader heals the cluster from heartbeats: it copies, trims and spreads replicas, and stops when done."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

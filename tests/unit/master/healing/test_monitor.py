@@ -1,7 +1,5 @@
 """Chunk map scans that stop early and resume later still find the most urgent chunks."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

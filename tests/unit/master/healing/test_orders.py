@@ -1,7 +1,5 @@
 """Copy orders and surplus replicas. Every order ends, whatever its server reports."""
 
-from __future__ import annotations
-
 import pytest
 
 from dfs.master.deletion.surplus import TRIMS_WAITING_MAX, SurplusReplicas

@@ -1,7 +1,5 @@
 """Orphan deletion never races with a commit of the same chunk, across leader changes and wrong clocks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from typing import Any

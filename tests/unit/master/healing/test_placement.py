@@ -1,7 +1,5 @@
 """Placement of new chunks: eligibility, domains, weights and chain order, with seeded randomness."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from dataclasses import replace

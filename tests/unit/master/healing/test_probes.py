@@ -1,7 +1,5 @@
 """The leader finds chunk servers that send heartbeats but cannot be reached, and uses them last."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """Removing a chunk server never drops a last replica, even with concurrent changes."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

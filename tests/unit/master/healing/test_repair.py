@@ -1,7 +1,5 @@
 """Repeated planning heals any cluster: every chunk reaches its goal across domains and is never trimmed below it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from random import Random
 

@@ -1,7 +1,5 @@
 """Chunk server messages to the leader: registration, heartbeats, full reports, and races between them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from typing import Any

@@ -1,7 +1,5 @@
 """The leader finds the machine that limps, does without it while repair keeps up, and raises no false alarm."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Classification of reported replicas, paging of full reports, and tracking of recent heartbeat changes."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """The leader's view of chunk servers: liveness, registration and transitions."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from dfs.master.servers.view import NEVER_SEEN_S, ClusterView, Liveness, Transition

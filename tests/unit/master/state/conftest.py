@@ -1,7 +1,5 @@
 """Fixtures for the tests of the replicated state."""
 
-from __future__ import annotations
-
 import pytest
 
 from dfs.master.state import file_extents

@@ -1,7 +1,5 @@
 """The compactor's survey, plan and commit, on a real state with the chunks' data in a dict."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

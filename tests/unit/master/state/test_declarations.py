@@ -1,7 +1,5 @@
 """Every operation has one complete declaration, and the leader logs nothing that an older master cannot apply."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterator
 from typing import Any, get_args

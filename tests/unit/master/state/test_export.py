@@ -1,7 +1,5 @@
 """Export and import of the replicated state: completeness, the JSON format and damage detection."""
 
-from __future__ import annotations
-
 import codecs
 import gzip
 import io

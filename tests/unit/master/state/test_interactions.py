@@ -3,8 +3,6 @@
 The randomized test applies all kinds of commands to two masters, one of which is reloaded from checkpoints.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 

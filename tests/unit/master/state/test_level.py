@@ -1,7 +1,5 @@
 """Feature levels: data from a newer release is never skipped or partly applied, and downgrade works until the raise."""
 
-from __future__ import annotations
-
 import dataclasses
 import stat
 import struct

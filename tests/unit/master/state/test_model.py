@@ -1,7 +1,5 @@
 """The replicated state, compared with a naive reference model on random command sequences."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from contextlib import suppress
 from random import Random

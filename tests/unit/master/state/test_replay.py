@@ -11,8 +11,6 @@ To record the file for a new level N, add N to `FILES` and run this with the rel
     PYTHONPATH=. python tests/unit/master/state/test_replay.py N
 """
 
-from __future__ import annotations
-
 import itertools
 import sys
 from collections import Counter

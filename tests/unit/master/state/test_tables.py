@@ -1,7 +1,5 @@
 """The declarations of the replicated tables, and the formats that are derived from them."""
 
-from __future__ import annotations
-
 import dataclasses
 import importlib
 import pkgutil

@@ -1,7 +1,5 @@
 """The commands that exempt files from background compaction (dfs.master.state.legacy.holds)."""
 
-from __future__ import annotations
-
 from dfs.master.state.commands import HoldFile
 from dfs.master.state.legacy.holds import ALL_FILES, HOLDS_MAX, HoldRow
 from dfs.master.state.operations.declarations import leader_command

@@ -1,7 +1,5 @@
 """What administrators do in a generated history."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from functools import partial

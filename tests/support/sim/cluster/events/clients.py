@@ -1,7 +1,5 @@
 """What clients do in a generated history."""
 
-from __future__ import annotations
-
 import contextlib
 
 from dfs.errors import DfsError

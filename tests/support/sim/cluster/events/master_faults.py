@@ -1,7 +1,5 @@
 """The faults of masters in a generated history, and the recoveries of their state."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

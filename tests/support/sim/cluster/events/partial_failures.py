@@ -3,8 +3,6 @@
 They have their own random numbers, so a history without them does not depend on this module.
 """
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

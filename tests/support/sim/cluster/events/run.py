@@ -1,7 +1,5 @@
 """What the events of one history share."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine, Iterator, Sequence

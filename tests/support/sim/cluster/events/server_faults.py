@@ -1,7 +1,5 @@
 """The faults of chunk servers in a generated history."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """What clients do in a history with versioned directories, in addition to the other events."""
 
-from __future__ import annotations
-
 import contextlib
 
 from dfs.errors import DfsError

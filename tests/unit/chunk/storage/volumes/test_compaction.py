@@ -1,7 +1,5 @@
 """Tests that volume compaction terminates and preserves intact replicas under corruption and full disks."""
 
-from __future__ import annotations
-
 import errno
 import os
 from contextlib import closing

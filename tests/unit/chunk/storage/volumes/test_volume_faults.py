@@ -1,7 +1,5 @@
 """Tests for volumes under concurrent reads, failed deletions, stale indexes and full disks."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import functools

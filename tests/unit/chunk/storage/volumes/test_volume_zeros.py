@@ -1,7 +1,5 @@
 """Tests for volumes that an older version preallocated by writing zeros after the records."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

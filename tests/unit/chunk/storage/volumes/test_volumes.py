@@ -1,7 +1,5 @@
 """Tests that small chunks in volumes survive corruption, crashes, disk failures and compaction."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

@@ -3,8 +3,6 @@
 `SEEDS=500` runs longer. tests/compat/test_state_checksums.py covers other processes and the previous release.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

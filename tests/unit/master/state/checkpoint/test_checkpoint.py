@@ -1,7 +1,5 @@
 """Checkpoints of the replicated state: completeness, bounded piece size, incremental loading and damage detection."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 from random import Random
@@ -260,7 +258,7 @@ def test_bit_flip_raises_only_corruption_or_version_errors(seed: int) -> None:
         state = MasterState()
         try:
             state.load([*pieces[:number], bytes(piece), *pieces[number + 1 :]])
-        except (StorageCorrupt, VersionMismatch):
+        except StorageCorrupt, VersionMismatch:
             refused += 1
     assert refused > 40
 

@@ -1,7 +1,5 @@
 """The rows of files and directories, which are decoded strictly and loaded in batches."""
 
-from __future__ import annotations
-
 from itertools import count
 
 import msgspec

@@ -1,7 +1,5 @@
 """From feature level 3 on, a snapshot costs what changed: in memory, in checkpoints, and after loading one."""
 
-from __future__ import annotations
-
 import itertools
 from random import Random
 

@@ -3,8 +3,6 @@
 Waiting for a lock is implemented outside the state machine and is not tested here.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Client sessions: each call is applied exactly once, and the stored results are bounded."""
 
-from __future__ import annotations
-
 import pytest
 
 from dfs.errors import Overloaded

@@ -1,7 +1,5 @@
 """The chunk map: sharded scans, iteration order, reference counting and memory use."""
 
-from __future__ import annotations
-
 import gc
 from random import Random
 

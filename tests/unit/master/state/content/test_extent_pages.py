@@ -1,7 +1,5 @@
 """Tests that paged extent lists behave like plain lists, and that a change costs one page per level."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

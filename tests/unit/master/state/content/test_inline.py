@@ -1,7 +1,5 @@
 """Inline chunks: their data stays in the state exactly as long as it is needed, and within the memory limit."""
 
-from __future__ import annotations
-
 from itertools import count
 
 import pytest

@@ -1,7 +1,5 @@
 """Example-based tests of the namespace, content, trash and replica commands."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from typing import Any, TypeVar

@@ -1,7 +1,5 @@
 """The replicated state stores times before 1970 from feature level 4 on."""
 
-from __future__ import annotations
-
 import pytest
 
 from dfs.errors import InvalidArgument

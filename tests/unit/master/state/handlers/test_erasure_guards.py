@@ -3,8 +3,6 @@
 Each `detects` names a guard, and the last test checks that the decorated test fails without that guard.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from random import Random

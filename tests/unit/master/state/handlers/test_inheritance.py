@@ -1,7 +1,5 @@
 """Every command that creates an entry applies the group, the setgid bit and the default ACL of its directory."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import shutil

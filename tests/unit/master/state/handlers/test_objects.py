@@ -1,7 +1,5 @@
 """Tests of object trees: key order, implicit directories, composed files and attributes that end with the content."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """Multi-file commits (`CommitMany`, `CommitTogether`) and paged listing of a tree."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """`Copy` and `CopyStep` with `preserve`. tests/differential/test_copy.py compares their results with GNU cp."""
 
-from __future__ import annotations
-
 import stat
 
 import pytest

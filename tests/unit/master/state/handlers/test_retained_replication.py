@@ -1,7 +1,5 @@
 """`RaiseRetainedStep` raises the replication factor of snapshots and deleted files, and changes nothing else."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

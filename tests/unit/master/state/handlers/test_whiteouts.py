@@ -1,7 +1,5 @@
 """A rename with a whiteout is one command, under the same limits and rights as its two parts."""
 
-from __future__ import annotations
-
 import stat
 
 import pytest

@@ -1,7 +1,5 @@
 """Feature level 1 stores the frozen error text; later levels store the current text."""
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 from string import Formatter

@@ -1,7 +1,5 @@
 """Finding a file after renames and deletions, checked against a full walk of the tree."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """The sorted entry table of a directory, compared with a dict, and the packed extent list of a file."""
 
-from __future__ import annotations
-
 import gc
 from random import Random
 

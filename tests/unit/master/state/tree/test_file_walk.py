@@ -1,7 +1,5 @@
 """A survey returns every file once and in order, even if the namespace changes between pages."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Feature level 3 under stress: restore isolation, steps that must not fail, bounded work, and timely release."""
 
-from __future__ import annotations
-
 import pytest
 
 from dfs.errors import InvalidName, LimitExceeded, Overloaded

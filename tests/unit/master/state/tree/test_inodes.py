@@ -3,8 +3,6 @@
 The randomized tests compare the state with a model in which files are plain Python objects, so identity is obvious.
 """
 
-from __future__ import annotations
-
 import copy
 from dataclasses import dataclass, field
 from random import Random

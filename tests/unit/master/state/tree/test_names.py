@@ -1,7 +1,5 @@
 """Path limits: no rename or copy may create a path that is too long or too deep to be used."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 

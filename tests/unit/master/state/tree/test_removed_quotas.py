@@ -1,7 +1,5 @@
 """A quota returns with its undeleted directory, and an access key cannot get rid of one."""
 
-from __future__ import annotations
-
 import pytest
 
 from dfs.master.state.commands import as_caller

@@ -1,7 +1,5 @@
 """A snapshot counts as lost only if its removal would be remembered."""
 
-from __future__ import annotations
-
 from dfs.master.state.tree import removed_snapshots
 from dfs.master.state.tree.removed_snapshots import RemovedSnapshots
 

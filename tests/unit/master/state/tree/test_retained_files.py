@@ -1,7 +1,5 @@
 """The deleted open files of a silent mount, across checkpoints and exports."""
 
-from __future__ import annotations
-
 import pytest
 
 from dfs.errors import Conflict

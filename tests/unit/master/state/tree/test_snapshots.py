@@ -1,7 +1,5 @@
 """Example-based tests of snapshots, quotas, and the commands that change byte ranges."""
 
-from __future__ import annotations
-
 import itertools
 import shlex
 import sys

@@ -1,7 +1,5 @@
 """The replicated state of record append: opening and sealing tails, appender states, quotas and checkpoints."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from typing import Any
