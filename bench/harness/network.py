@@ -6,7 +6,6 @@ connected by veth pairs and a bridge. This includes the kernel's packet processi
 network. Bandwidth is unlimited unless `limit_link` is called.
 """
 
-import ctypes
 import json
 import os
 import socket
@@ -35,7 +34,6 @@ __all__ = [
 ]
 SERVERS, CLIENTS = "servers", "clients"
 _NETNS_DIRECTORY: Final = Path("/run/netns")  # where `ip netns add` puts them
-_CLONE_NEWNET: Final = 0x40000000  # linux/sched.h
 
 
 class Host(msgspec.Struct, frozen=True):
@@ -97,9 +95,6 @@ def enter(namespace: str) -> None:
         return
     fd = os.open(_NETNS_DIRECTORY / namespace, os.O_RDONLY)
     try:
-        libc = ctypes.CDLL(None, use_errno=True)  # os.setns requires Python 3.12
-        if libc.setns(fd, _CLONE_NEWNET):
-            number = ctypes.get_errno()
-            raise OSError(number, f"cannot enter the network namespace {namespace}: {os.strerror(number)}")
+        os.setns(fd, os.CLONE_NEWNET)
     finally:
         os.close(fd)

@@ -18,6 +18,7 @@ from typing import ClassVar, Final
 from bench.demo import Failure
 from bench.harness.network import Host
 from bench.harness.signals import signals_blocked
+from dfs.system.syscalls import pidfd_open, pidfd_send_signal
 from dfs.testing.cluster import wait_until
 
 REPLICAS: Final = 3
@@ -156,6 +157,6 @@ class Process:
 
 def _kill(pid: int) -> None:
     """Kill a process that is not a child, and wait for it. The init process of a PID namespace exits last."""
-    with suppress(ProcessLookupError), os.fdopen(os.pidfd_open(pid), "rb", buffering=0) as handle:
-        signal.pidfd_send_signal(handle.fileno(), signal.SIGKILL)
+    with suppress(ProcessLookupError), os.fdopen(pidfd_open(pid), "rb", buffering=0) as handle:
+        pidfd_send_signal(handle.fileno(), signal.SIGKILL)
         select.select([handle], [], [], EXIT_WAIT_S)

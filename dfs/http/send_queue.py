@@ -10,6 +10,8 @@ import sys
 from contextlib import suppress
 from typing import Final
 
+from dfs.system.syscalls import TCP_NOTSENT_LOWAT
+
 SHORT_SIZE: Final = 256 * 1024
 
 
@@ -35,4 +37,4 @@ class SendQueue:
 def _limit(connection: socket.socket, size: int) -> None:
     if sys.platform == "linux":
         with suppress(OSError, ValueError):  # the connection is closed
-            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, size)
+            connection.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, size)

@@ -50,7 +50,6 @@ MS_NOSYMFOLLOW: Final = 256
 MNT_FORCE: Final = 1
 MNT_DETACH: Final = 2
 UMOUNT_NOFOLLOW: Final = 8
-CLONE_NEWNS: Final = 0x20000
 DEFAULTS: Final = MountOptions()
 APPARMOR: Final = Path("/etc/apparmor.d/fusermount3")  # the profile of Ubuntu 25.04 and later
 _CANNOT_ASK: Final = (
@@ -223,8 +222,7 @@ def remount(mount_point: Path, options: MountOptions, *, is_fake: bool = False) 
 def enter_namespace(namespace: str) -> None:
     """Move this single-threaded process to the mount namespace of a process ID or a namespace file."""
     with Path(f"/proc/{namespace}/ns/mnt" if namespace.isdecimal() else namespace).open("rb") as file:
-        if ctypes.CDLL(None, use_errno=True).setns(file.fileno(), CLONE_NEWNS):
-            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+        os.setns(file, os.CLONE_NEWNS)
 
 
 def _mount_by_helper(mount_point: Path, source: str, words: list[str]) -> int:

@@ -17,7 +17,9 @@ from typing import Final
 # less likely to reuse recently freed memory. With writes of 256 KiB or more, half of a new GiB came from memory that
 # the hypervisor had reclaimed, at six times the CPU time (Linux 6.18, ext4). Smaller writes only add system calls.
 PIECE_SIZE: Final = 128 * 1024
-PIPE_BUF: Final[int] = getattr(select, "PIPE_BUF", 512)  # bytes of a write that a pipe keeps together
+PIPE_BUF: Final[int] = (
+    512 if sys.platform == "win32" else select.PIPE_BUF
+)  # bytes of a write that a pipe keeps together
 _STAT_BLOCK_SIZE: Final = 512  # the unit of st_blocks
 _F_FULLFSYNC: Final = 51  # sys/fcntl.h of macOS
 
@@ -121,7 +123,7 @@ def flush(fd: int) -> None:
 
 def allocate(fd: int, size: int) -> bool:
     """Preallocate an empty file; return False if unsupported. This is twice as fast before the size is set."""
-    if not hasattr(os, "posix_fallocate"):
+    if sys.platform != "linux":
         return False
     try:
         os.posix_fallocate(fd, 0, size)

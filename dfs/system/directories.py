@@ -170,7 +170,7 @@ class BatchedStat:
         """
         if self._statx is None:
             return None
-        directory_fd = os.open(directory, os.O_RDONLY | getattr(os, "O_DIRECTORY", 0))
+        directory_fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
         try:
             names, found = os.listdir(directory), dict[bytes, tuple[int, int]]()
             for start in range(0, len(names), STATX_BATCH_SIZE):

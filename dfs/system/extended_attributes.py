@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
-HAS_XATTRS: Final = hasattr(os, "listxattr")
+HAS_XATTRS: Final = sys.platform == "linux"
 
 
 def list_xattrs(path: Path) -> list[str]:

@@ -12,7 +12,7 @@ IS_WINDOWS: Final = sys.platform == "win32"
 
 def after_fork(reset: Callable[[], object]) -> None:
     """Call `reset` in the child after each fork, if the system can fork."""
-    if hasattr(os, "register_at_fork"):
+    if sys.platform != "win32":
         os.register_at_fork(after_in_child=reset)
 
 
@@ -34,4 +34,4 @@ def boot_s() -> float:
     """
     if sys.platform == "darwin":  # there, this clock counts sleep, and `time.monotonic` reads one that does not
         return time.clock_gettime(time.CLOCK_MONOTONIC)
-    return time.clock_gettime(time.CLOCK_BOOTTIME) if hasattr(time, "CLOCK_BOOTTIME") else time.monotonic()
+    return time.clock_gettime(time.CLOCK_BOOTTIME) if sys.platform == "linux" else time.monotonic()

@@ -48,7 +48,7 @@ def tcp_sent(fd: int) -> Sent:
         with socket.fromfd(fd, socket.AF_INET, socket.SOCK_STREAM) as duplicate:
             info = duplicate.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
         resent, size, round_trip_us, segments, busy_us, unread_us = _TCP_INFO.unpack(info)
-    except OSError, AttributeError, struct.error:
+    except OSError, struct.error:
         return Sent()
     return Sent(size, (busy_us - unread_us) / 1e6, segments, resent, round_trip_us / 1e6)
 

@@ -8,14 +8,16 @@ import sys
 from pathlib import Path
 from typing import Final
 
+from dfs.system.syscalls import unnamed_file_flags
+
 _NO_LINKS: Final = frozenset({errno.EPERM, errno.EOPNOTSUPP, errno.ENOTSUP, errno.ENOSYS, errno.EMLINK})
 
 
 def open_unnamed(directory: str | Path, mode: int) -> int:
     """Create an unnamed file in `directory`; raise if the system or the file system lacks O_TMPFILE."""
-    if not hasattr(os, "O_TMPFILE"):
+    if sys.platform != "linux":
         raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP))
-    return os.open(directory, os.O_RDWR | os.O_TMPFILE, mode)
+    return os.open(directory, unnamed_file_flags(), mode)
 
 
 def proc_name(fd: int) -> str:

@@ -17,9 +17,13 @@ from typing import Any, Final, TypeVar
 RECEIVE_TIMEOUT: Final = socket.SO_RCVTIMEO
 SEND_TIMEOUT: Final = socket.SO_SNDTIMEO
 # Plain integers, because each operation on an IntFlag costs three Python calls.
-MSG_MORE: Final = int(getattr(socket, "MSG_MORE", 0))  # more data follows immediately, so do not send a small packet
-MSG_WAITALL: Final = int(getattr(socket, "MSG_WAITALL", 0))
-MSG_DONTWAIT: Final = int(getattr(socket, "MSG_DONTWAIT", 1 << 30))  # `PolledSocket` passes no flag to the system
+MSG_MORE: Final = (
+    int(socket.MSG_MORE) if sys.platform == "linux" else 0
+)  # more data follows, so do not send a small packet
+MSG_WAITALL: Final = int(socket.MSG_WAITALL) if sys.platform == "linux" else 0
+MSG_DONTWAIT: Final = (
+    1 << 30 if sys.platform == "win32" else int(socket.MSG_DONTWAIT)
+)  # `PolledSocket` passes on no flag
 POLLED_SEND_SIZE_MAX: Final = 64 * 1024  # bytes; Windows buffers a send of any size, which would hide a stalled peer
 
 _TIMEVAL: Final = struct.Struct("@ll")  # seconds, microseconds
@@ -92,7 +96,7 @@ def limit_waits(sock: socket.socket, option: int, wait_s: float) -> None:
 
 def wait_ready(descriptors: Sequence[int], wait_s: float, *, is_sending: bool = False) -> bool:
     """Return whether a socket became ready in time. If one is closed, raise `ValueError` or `OSError`."""
-    if not hasattr(select, "poll"):
+    if sys.platform == "win32":
         reading, writing = ((), descriptors) if is_sending else (descriptors, ())
         return any(select.select(reading, writing, descriptors, wait_s))
     poller = select.poll()
@@ -104,17 +108,17 @@ def wait_ready(descriptors: Sequence[int], wait_s: float, *, is_sending: bool = 
 def set_keepalive(sock: socket.socket, idle_s: int, interval_s: int, probes: int) -> None:
     """Enable TCP keepalive, with those of the parameters that the system supports."""
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    idle = "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE"  # macOS has the latter
-    for option, value in ((idle, idle_s), ("TCP_KEEPINTVL", interval_s), ("TCP_KEEPCNT", probes)):
-        with contextlib.suppress(OSError, AttributeError):
-            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
+    idle = socket.TCP_KEEPALIVE if sys.platform == "darwin" else socket.TCP_KEEPIDLE
+    for option, value in ((idle, idle_s), (socket.TCP_KEEPINTVL, interval_s), (socket.TCP_KEEPCNT, probes)):
+        with contextlib.suppress(OSError):
+            sock.setsockopt(socket.IPPROTO_TCP, option, value)
 
 
 def request_cubic(sock: socket.socket) -> None:
     """Select CUBIC congestion control, if the system lets a program choose."""
-    if (option := getattr(socket, "TCP_CONGESTION", None)) is not None:
+    if sys.platform == "linux":
         with contextlib.suppress(OSError):
-            sock.setsockopt(socket.IPPROTO_TCP, option, b"cubic")
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"cubic")
 
 
 def unix_socket() -> socket.socket:

@@ -214,12 +214,21 @@ def fallocate(name: str, mode: str, offset: int, size: int) -> None:
     checked(libc.fallocate(fd(name), bits(mode), ctypes.c_int64(offset), ctypes.c_int64(size)))
 
 
+def copy_range(source: int, target: int, size: int, *offsets: int) -> int:
+    """Call copy_file_range(2), which some builds of Python lack. Without `offsets`, it uses those of the descriptors."""
+    source_at, target_at = [ctypes.byref(ctypes.c_int64(offset)) for offset in offsets] or (None, None)
+    count = libc.copy_file_range(source, source_at, target, target_at, ctypes.c_size_t(size), 0)
+    if count < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return count
+
+
 @call
 def copy_file_range(source: str, offset: int, target: str, target_offset: int, size: int) -> int:
     """Repeat the call until it has copied everything: a short count is valid."""
     total = 0
     while total < size and (
-        count := os.copy_file_range(fd(source), fd(target), size - total, offset + total, target_offset + total)
+        count := copy_range(fd(source), fd(target), size - total, offset + total, target_offset + total)
     ):
         total += count
         if os.path.sameopenfile(fd(source), fd(target)):  # a second call would copy what the first one appended

@@ -1,11 +1,9 @@
 """Gives a pytest worker its own network and mount namespaces, so that it sees no ports or mounts of other workers."""
 
-import ctypes
 import os
 import shutil
 import subprocess
 
-CLONE_NEWNS, CLONE_NEWNET = 0x0002_0000, 0x4000_0000
 # The namespace's copies of other dfs mounts would be listed, and would keep their daemons from exiting.
 PREPARE = "umount --all --types fuse.dfs --lazy --no-canonicalize; ip link set lo up"
 # `ip netns` keeps its names in /run/netns. Unmounting must not propagate to the machine.
@@ -21,6 +19,5 @@ def can_isolate() -> bool:
 
 def isolate() -> None:
     """Move the calling thread, and the threads and processes that it starts later, into new namespaces."""
-    if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNS | CLONE_NEWNET):
-        raise OSError(ctypes.get_errno(), "cannot create namespaces")
+    os.unshare(os.CLONE_NEWNS | os.CLONE_NEWNET)
     subprocess.run(["sh", "-c", _ENTER], check=True)

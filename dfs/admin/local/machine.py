@@ -23,6 +23,7 @@ from dfs.rules.addresses import split_address
 from dfs.runtime.data_mounts import find_unmounted
 from dfs.system.host import IS_LINUX
 from dfs.system.mounts import read_mounts
+from dfs.system.syscalls import unnamed_file_flags
 from dfs.system.users import HAS_OWNERS
 
 SYNC_WAIT_S = 10.0  # for a measurement, after which the disk counts as hanging
@@ -146,7 +147,7 @@ def measure_sync(directory: Path) -> float | None:
     with open(source, "rb") as pipe:  # noqa: PTH123 - a descriptor
         try:
             actions = [(os.POSIX_SPAWN_DUP2, sink, 1), (os.POSIX_SPAWN_OPEN, 2, os.devnull, os.O_WRONLY, 0)]
-            command = [sys.executable, "-I", "-S", sync_probe.__file__, str(directory)]
+            command = [sys.executable, "-I", "-S", sync_probe.__file__, str(directory), str(unnamed_file_flags())]
             pid = os.posix_spawn(sys.executable, command, os.environ, file_actions=actions)
         finally:
             os.close(sink)

@@ -11,7 +11,6 @@ import contextlib
 import os
 import select
 import signal
-import sys
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -23,14 +22,13 @@ from dfs.errors import ConfigError, InternalError
 from dfs.runtime.log import FILE_VARIABLE
 from dfs.system.boot import BOOT_ID_FILE, boot_id
 from dfs.system.files import Sync, publish_file
-from dfs.system.syscalls import pidfd_open, pidfd_send_signal
+from dfs.system.syscalls import pidfd_open, pidfd_send_signal, spawn_in_new_session
 
 PID_SUFFIX = ".mark"
 LOG_SUFFIX = ".log"
 _PROC = Path("/proc")
 _DEAD_STATES = frozenset("ZX")  # zombie and dead
 _PID_FILE_SIZE_MAX = 256  # bytes of a pid file
-_IN_NEW_SESSION = (sys.executable, "-IS", "-c", "import os, sys; os.setsid(); os.execv(sys.argv[1], sys.argv[1:])")
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,11 +157,7 @@ def spawn(command: Sequence[str], environ: Mapping[str, str], output: Path) -> P
         "setsigdef": (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGCHLD),
     }
     try:
-        try:
-            pid = os.posix_spawn(command[0], list(command), dict(environ), setsid=True, **options)
-        except NotImplementedError:  # Python was built without POSIX_SPAWN_SETSID
-            words = [*_IN_NEW_SESSION, *command]
-            pid = os.posix_spawn(words[0], words, dict(environ), **options)
+        pid = spawn_in_new_session(command, environ, **options)
     except OSError as error:
         raise ConfigError(f"cannot start {command[0]} with output to {output}: {error.strerror or error}") from None
     identity = ProcessIdentity.of(pid)

@@ -1,4 +1,7 @@
-"""A program that prints the fsync latency of the directory in its argument. It uses only the standard library."""
+"""A program that prints the fsync latency of a directory. It uses only the standard library.
+
+Its arguments are the directory, and the flags that create an unnamed file there.
+"""
 
 import os
 import sys
@@ -9,12 +12,10 @@ SYNC_TIME_MAX_S = 0.5  # a measurement stops early after this long
 SYNC_WRITE = b"\0" * 4096
 
 
-def measure(directory: str) -> float | None:
+def measure(directory: str, flags: int) -> float | None:
     """Return the median latency in seconds of a small write with fdatasync, or None if O_TMPFILE is unavailable."""
-    if not hasattr(os, "O_TMPFILE"):
-        return None
     try:
-        fd = os.open(directory, os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, 0o600)
+        fd = os.open(directory, flags, 0o600)
     except OSError:
         return None
     times = []
@@ -36,5 +37,5 @@ def measure(directory: str) -> float | None:
     return sorted(times)[len(times) // 2]
 
 
-if __name__ == "__main__" and (latency_s := measure(sys.argv[1])) is not None:
+if __name__ == "__main__" and (latency_s := measure(sys.argv[1], int(sys.argv[2]))) is not None:
     os.write(1, repr(latency_s).encode())

@@ -1,31 +1,17 @@
 """Page cache control: start writeback, mark pages dirty again, and load and drop clean pages."""
 
 import contextlib
-import ctypes
 import errno
 import os
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from typing import Final
 
 from dfs.system.descriptors import PIECE_SIZE, write_at
-from dfs.system.page_cache import NO_WAIT, read_with_flags
+from dfs.system.host import IS_LINUX
+from dfs.system.syscalls import RWF_NOWAIT, read_with_flags, sync_file_range
 
 PAGE_SIZE: Final = 4096  # bytes; the granularity of read errors
 _SYNC_FILE_RANGE_WRITE: Final = 2  # linux/fs.h: start, do not wait
-
-
-def _find(name: str, *arguments: type[ctypes.c_int | ctypes.c_int64 | ctypes.c_uint]) -> Callable[..., int] | None:
-    try:
-        function = getattr(ctypes.CDLL(None, use_errno=True), name)
-    except OSError, AttributeError, TypeError:
-        return None  # not Linux: the final fsync writes all the data
-    function.argtypes = arguments
-    function.restype = ctypes.c_int
-    found: Callable[..., int] = function
-    return found
-
-
-_SYNC_FILE_RANGE: Final = _find("sync_file_range", ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint)
 
 
 def start_writeback(fd: int, offset: int, size: int) -> None:
@@ -33,8 +19,9 @@ def start_writeback(fd: int, offset: int, size: int) -> None:
 
     This is only a hint. Errors are ignored, because the final fsync reports them.
     """
-    if _SYNC_FILE_RANGE is not None:
-        _SYNC_FILE_RANGE(fd, offset, size, _SYNC_FILE_RANGE_WRITE)
+    if IS_LINUX:
+        with contextlib.suppress(OSError):
+            sync_file_range(fd, offset, size, _SYNC_FILE_RANGE_WRITE)
 
 
 def rewrite_pages(fd: int, start: int, end: int, bad_pages: Collection[int] = ()) -> None:
@@ -62,16 +49,16 @@ def load_pages(fd: int, offset: int, size: int) -> None:
 
     The kernel takes any sendfile for a sequential read, and would read far beyond the range.
     """
-    if NO_WAIT and offset:
+    if IS_LINUX and offset:
         with contextlib.suppress(OSError):
             try:
-                read_with_flags(fd, [memoryview(bytearray(1))], offset - 1, NO_WAIT)
+                read_with_flags(fd, memoryview(bytearray(1)), offset - 1, RWF_NOWAIT)
             except BlockingIOError:
                 os.posix_fadvise(fd, offset, size, os.POSIX_FADV_WILLNEED)
 
 
 def drop_pages(fd: int, offset: int, size: int) -> None:
     """Drop the clean pages of a range from the page cache. This is only a hint, and errors are ignored."""
-    if hasattr(os, "posix_fadvise"):
+    if IS_LINUX:
         with contextlib.suppress(OSError):
             os.posix_fadvise(fd, offset, size, os.POSIX_FADV_DONTNEED)

@@ -33,7 +33,8 @@ from dfs.rules.checksum import BLOCK_SIZE, CRC_SIZE, block_count, combine_blocks
 from dfs.rules.ids import ChunkHandle, ServerId, id_text
 from dfs.runtime.clock import NOW, Deadline
 from dfs.runtime.log import get_logger
-from dfs.system.page_cache import NO_WAIT, read_with_flags
+from dfs.system.host import IS_LINUX
+from dfs.system.syscalls import RWF_NOWAIT, read_with_flags
 
 HELD_MAX: Final = 64  # cached descriptors per client; each 64 MiB replica also needs 4 KiB of checksums
 IDLE_S: Final = 30.0  # a descriptor that is unused for this long is closed
@@ -43,7 +44,7 @@ REPORT_TIMEOUT_S: Final = 0.05  # a report waits only if a stalled server has le
 SOCKET_RETRY_S: Final = 10.0  # delay before a failed local socket is tried again
 PIECE_SIZE: Final = 512 * 1024  # bytes; two pieces fit in the L2 cache of one CPU core
 _NOT_IN_MEMORY: Final = frozenset({errno.EAGAIN, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS})
-READ_FLAGS: int = NO_WAIT
+READ_FLAGS: int = RWF_NOWAIT
 assert PIECE_SIZE % BLOCK_SIZE == 0
 
 log = get_logger(__name__)
@@ -92,7 +93,7 @@ class LocalReplica:
         got = 0
         while got < len(buffer):
             try:
-                count = read_with_flags(self.file.fd, [buffer[got:]], offset + got, READ_FLAGS)
+                count = read_with_flags(self.file.fd, buffer[got:], offset + got, READ_FLAGS)
             except OSError as error:
                 if error.errno in _NOT_IN_MEMORY:
                     return False
@@ -156,7 +157,7 @@ class LocalReplicas:
     def __init__(self, key: ClusterKey, *, is_used: bool = True, timeout_s: float = math.inf) -> None:
         """Create the cache. `is_used=False` disables local reads; `timeout_s` is the client's timeout."""
         self._key = key
-        self._is_used = is_used and bool(NO_WAIT)
+        self._is_used = is_used and IS_LINUX
         self._timeout_s = timeout_s
         self._lock = threading.Lock()
         self._held: OrderedDict[tuple[ServerId, ChunkHandle], LocalReplica] = OrderedDict()

@@ -28,9 +28,7 @@ class Standby:
         self._device = device
         self._is_device_armed = False
         self._epoll = select.epoll()
-        self._timer = int(_libc.timerfd_create(time.CLOCK_MONOTONIC, os.O_CLOEXEC))
-        if self._timer < 0:
-            raise OSError(ctypes.get_errno(), f"cannot create a timer: {os.strerror(ctypes.get_errno())}")
+        self._timer = os.timerfd_create(time.CLOCK_MONOTONIC)
         self._epoll.register(self._timer, select.EPOLLIN | select.EPOLLET)
 
     def wait(self) -> None:

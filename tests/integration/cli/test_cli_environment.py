@@ -242,6 +242,7 @@ def test_fsck_explains_files_that_share_a_chunk_with_a_higher_goal(client: DfsCl
 
 def test_keepalive_is_tuned_without_tcp_keepidle(monkeypatch: pytest.MonkeyPatch) -> None:
     idle = socket.TCP_KEEPIDLE
+    monkeypatch.setattr(sys, "platform", "darwin")
     monkeypatch.delattr(socket, "TCP_KEEPIDLE")
     monkeypatch.setattr(socket, "TCP_KEEPALIVE", idle, raising=False)  # its name on macOS
     with socket.socket() as sock:

@@ -170,10 +170,10 @@ def test_uncached_ranges_are_read_through_the_server(
         server.open_local_socket()
     preadv = os.preadv
 
-    def half_in_memory(fd: int, buffers: list[memoryview], offset: int, flags: int = 0) -> int:
+    def half_in_memory(fd: int, buffer: memoryview, offset: int, flags: int) -> int:
         if offset >= CHUNK // 2:
             raise BlockingIOError(errno.EAGAIN, "not in memory")
-        return preadv(fd, [buffers[0][: CHUNK // 2 - offset]], offset)  # a short read of the cached part
+        return preadv(fd, [buffer[: CHUNK // 2 - offset]], offset)  # a short read of the cached part
 
     with cluster.client(reads=LOCAL) as client:
         data = stored(client, "/file", CHUNK)

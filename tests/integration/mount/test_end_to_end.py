@@ -64,20 +64,19 @@ for number in range(40):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    "call", ["copy_file_range(source, target, 1 << 20)", "sendfile(target, source, None, 1 << 20)"]
-)
+@pytest.mark.parametrize("call", ["copy_range(source, target, 1 << 20)", "os.sendfile(target, source, None, 1 << 20)"])
 def test_copy_by_the_kernel_has_all_data_of_a_remote_close(pair: MountPair, call: str) -> None:
     """These calls stop at the size that the kernel has cached, and the program does not refresh it with `fstat`."""
     pair.shell(f"touch {pair.second}/grown; until [ -e grown ]; do sleep 0.1; done")
     program = f"""
 import os
+from tests.differential.mount_worker import copy_range
 for size in range(1, 41):
     os.stat("grown")
     with open("{pair.second}/grown", "r+") as file:
         file.write("x" * size)
     source, target = os.open("grown", os.O_RDONLY), os.open("copy", os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
-    while os.{call}:
+    while {call}:
         pass
     assert os.fstat(target).st_size == size, size
     os.close(source), os.close(target)

@@ -26,6 +26,7 @@ from dfs.net.parts import NewAttributes
 from dfs.rules import acl
 from dfs.rules.partial_names import KEPT_S, partial_file_name, upload_name
 from dfs.sync.resume import leftovers
+from tests.support.doubles.local_file_system import without_unnamed_files
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.in_process.commands import Dfs
 from tests.support.resuming import CountedTransfer, interrupt, short_steps
@@ -344,7 +345,7 @@ def test_outage_during_the_comparison_discards_nothing(cluster, admin, source, t
 def partial_file(request, admin, target, monkeypatch):
     """The leftover of an interrupted download of /d/big, on a system with or without O_TMPFILE."""
     if request.param == "named":
-        monkeypatch.delattr(os, "O_TMPFILE")
+        without_unnamed_files(monkeypatch)
     admin.put(DATA, "/d/big", attributes=NewAttributes(0o400, mtime_us=5_000_000))
     interrupt(admin, "download", "/d/big", target, after=6 * MIB, preserve=True)
     assert local_names(target.parent) == [DOWNLOAD]

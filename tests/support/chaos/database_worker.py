@@ -25,7 +25,9 @@ def main() -> None:
         while not is_stopped(RETRY_S):
             with (
                 contextlib.suppress(sqlite3.Error),
-                contextlib.closing(sqlite3.connect(database, BUSY_TIMEOUT_S, isolation_level=None)) as connection,
+                contextlib.closing(
+                    sqlite3.connect(database, timeout=BUSY_TIMEOUT_S, isolation_level=None)
+                ) as connection,
             ):
                 while not is_stopped(0):
                     row_id = uuid.uuid4().hex

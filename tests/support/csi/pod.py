@@ -29,7 +29,7 @@ USERS = {  # UID, GID and supplementary groups
 }
 ACCESS_ACL, DEFAULT_ACL = "system.posix_acl_access", "system.posix_acl_default"
 RACED_FILES = 50
-_CLONE_NEWNS, _CLONE_NEWUSER, _MS_REC_PRIVATE = 0x20000, 0x10000000, 0x44000
+_MS_REC_PRIVATE = 0x44000
 _OPEN_TREE, _MOVE_MOUNT, _MOUNT_SETATTR = 428, 429, 442
 _AT_FDCWD, _AT_EMPTY_PATH, _OPEN_TREE_CLONE, _MOVE_MOUNT_F_EMPTY_PATH, _MOUNT_ATTR_IDMAP = -100, 0x1000, 1, 4, 0x100000
 _RENAME_WHITEOUT = 4
@@ -61,14 +61,14 @@ def _enter(mode, directories):
     """Become root of the pod. Return descriptors of the directories, whose paths it may be unable to search."""
     namespace = None if mode == "host" else _new_user_namespace()
     if mode == "mapped":
-        _checked(_libc.unshare(_CLONE_NEWNS))
+        os.unshare(os.CLONE_NEWNS)
         _checked(_libc.mount(None, b"/", None, ctypes.c_ulong(_MS_REC_PRIVATE), None))
         for directory in directories:
             _map_ids(directory, namespace)
     descriptors = [os.open(directory, os.O_PATH) for directory in directories]
     os.fchdir(descriptors[0])
     if namespace is not None:
-        _checked(_libc.setns(namespace, _CLONE_NEWUSER))
+        os.setns(namespace, os.CLONE_NEWUSER)
     _become("root")
     return descriptors
 

@@ -12,6 +12,8 @@ import random
 import sys
 from pathlib import Path
 
+from tests.differential.mount_worker import copy_range
+
 SIZE_MAX = 1024 * 1024
 PUNCH_HOLE_AND_KEEP_SIZE = 3  # fallocate(2) mode
 LIBC = ctypes.CDLL(None, use_errno=True)
@@ -97,7 +99,7 @@ class Exerciser:
         """Copy a range to the end of the file with copy_file_range, so that the ranges never overlap."""
         end, length = len(self.model), min(length, max(0, len(self.model) - offset))
         if length and end < SIZE_MAX:
-            copied = os.copy_file_range(self.fd, self.fd, length, offset, end)
+            copied = copy_range(self.fd, self.fd, length, offset, end)
             assert copied, "nothing was copied"
             self.put(end, self.model[offset : offset + copied])
 

@@ -35,7 +35,7 @@ from dfs.net.key_file import KeyFile
 from dfs.net.messages import DeletedVersion
 from dfs.net.stamps import LockMode, stamp_of, version_path
 from dfs.rules import acl
-from tests.differential.mount_worker import FLOCK
+from tests.differential.mount_worker import FLOCK, copy_range
 from tests.support.frontends.s3 import REGION, Gateway
 from tests.support.swarm.configuration import ROOT, TIMEOUT_S, MountSetup
 from tests.support.swarm.history import ANONYMOUS, Error
@@ -573,7 +573,7 @@ class Mounted(Interface):
     def copy(self, style: str, source: str, target: str) -> None:
         flags = os.O_RDONLY if self.has_close_to_open or ".snapshot" in source else os.O_RDWR
         with self.opened(source, flags) as reading, self.opened(target, os.O_WRONLY | os.O_CREAT, style) as writing:
-            while os.copy_file_range(reading, writing, 1 << 30):
+            while copy_range(reading, writing, 1 << 30):
                 pass
 
     def set_acl(self, style: str, path: str, value: bytes) -> None:

@@ -4,6 +4,7 @@ import errno
 import io
 import os
 import stat
+import sys
 import threading
 from pathlib import Path
 from typing import BinaryIO, cast
@@ -233,6 +234,7 @@ def test_download_works_without_fallocate(tmp_path: Path, monkeypatch: pytest.Mo
 
     monkeypatch.setattr(os, "posix_fallocate", cannot)
     if not is_there:  # as on macOS
+        monkeypatch.setattr(sys, "platform", "darwin")
         monkeypatch.delattr(os, "posix_fallocate")
     target = NewFile(tmp_path / "t")
     target.reserve(3)

@@ -48,8 +48,6 @@ def test_signal_between_two_daemons_reaches_the_second() -> None:
 
 HANGING = """
 import ctypes, os, signal, sys, threading, time
-if sys.argv[2] == "old" and hasattr(os, "pidfd_open"):
-    del os.pidfd_open
 from dfs.mount.supervisor import Supervisor, new_held
 
 def serve(held):
@@ -69,12 +67,11 @@ sys.exit(Supervisor(serve, lambda _held: [], held).run())
 """
 
 
-@pytest.mark.parametrize("python", ["new", "old"])  # old: built for older systems, as conda-forge's
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="the system call number is specific to x86-64")
 @pytest.mark.skipif(KERNEL < [6, 9], reason="resending requests requires Linux 6.9")
-def test_daemon_restarts_while_an_old_thread_hangs(tmp_path: Path, python: str) -> None:
+def test_daemon_restarts_while_an_old_thread_hangs(tmp_path: Path) -> None:
     done = subprocess.run(
-        [sys.executable, "-c", HANGING, tmp_path / "pid", python],
+        [sys.executable, "-c", HANGING, tmp_path / "pid"],
         capture_output=True,
         text=True,
         check=False,

@@ -1,4 +1,4 @@
-"""The client differs between operating systems only in dfs/system."""
+"""The client differs between operating systems only in dfs/system, and nothing differs between builds of Python."""
 
 import ast
 import errno
@@ -32,6 +32,30 @@ LINUX_ONLY = (
 )
 SYSTEM_MODULES = {"ctypes", "fcntl", "grp", "msvcrt", "pwd", "resource", "termios", "winreg"}
 SYSTEM_ATTRIBUTES = {"st_blocks", "st_rdev", "recvmsg", "recvmsg_into"}
+# What every build of Python has on its system, in addition to PORTABLE_NAMES. On Linux, that is what Linux 3.10 and
+# glibc 2.17 have.
+NAMES_OF_EVERY_BUILD = {
+    "fcntl": "F_GETFL LOCK_EX LOCK_NB LOCK_SH LOCK_UN fcntl flock ioctl lockf",
+    "mmap": "MADV_HUGEPAGE MADV_REMOVE MAP_ANONYMOUS MAP_PRIVATE PAGESIZE PROT_READ mmap",
+    "os": "CLONE_NEWNS EX_TEMPFAIL F_OK O_ACCMODE O_CLOEXEC O_DIRECT O_DIRECTORY O_DSYNC O_NOFOLLOW O_NOINHERIT"
+    " O_NONBLOCK O_TRUNC POSIX_FADV_DONTNEED POSIX_FADV_WILLNEED POSIX_SPAWN_DUP2 POSIX_SPAWN_OPEN P_ALL"
+    " P_PID SEEK_DATA SEEK_END SEEK_HOLE SEEK_SET ST_RDONLY WEXITED WNOHANG WNOWAIT XATTR_CREATE _exit"
+    " chdir chmod chown closerange execv fchmod fchown fdatasync fork getegid geteuid getgid getgroups"
+    " getpgid getppid getsid getuid getxattr kill killpg listxattr lseek major makedev minor mkfifo mknod"
+    " nice open pipe posix_fadvise posix_fallocate posix_spawn pread preadv pwrite pwritev readv"
+    " register_at_fork removexattr rename replace rmdir sendfile set_blocking set_inheritable setns setsid"
+    " setxattr statvfs symlink sync sysconf timerfd_create truncate uname unlink waitid waitpid"
+    " waitstatus_to_exitcode writev",
+    "resource": "RLIMIT_NOFILE RLIM_INFINITY getrlimit setrlimit",
+    "select": "EPOLLET EPOLLIN EPOLLONESHOT PIPE_BUF POLLERR POLLIN POLLOUT epoll poll select",
+    "signal": "Handlers SIGCHLD SIGCONT SIGHUP SIGKILL SIGQUIT SIGSTOP SIGTSTP SIGUSR1 SIG_BLOCK SIG_SETMASK"
+    " SIG_UNBLOCK pthread_sigmask raise_signal set_wakeup_fd sigtimedwait valid_signals",
+    "socket": "AF_INET AF_INET6 AF_UNIX CMSG_LEN IPPROTO_IPV6 IPV6_V6ONLY MSG_CMSG_CLOEXEC MSG_CTRUNC MSG_DONTWAIT"
+    " MSG_MORE MSG_TRUNC MSG_WAITALL SCM_RIGHTS SOCK_DGRAM SOCK_SEQPACKET SOMAXCONN SO_KEEPALIVE"
+    " SO_PEERCRED SO_RCVTIMEO SO_SNDTIMEO TCP_CONGESTION TCP_INFO TCP_KEEPALIVE TCP_KEEPCNT TCP_KEEPIDLE"
+    " TCP_KEEPINTVL close create_connection fromfd inet_ntop inet_pton recv_fds send_fds socketpair",
+    "time": "CLOCK_BOOTTIME CLOCK_MONOTONIC clock_gettime localtime perf_counter process_time struct_time timezone",
+}
 
 
 def differences(source: str) -> Iterator[str]:
@@ -86,10 +110,45 @@ def test_difference_is_found(source: str) -> None:
     assert len(list(differences(source))) == 1
 
 
+def build_dependencies(source: str) -> Iterator[str]:
+    """Yield the names that a build of Python may lack, and the probes for them."""
+
+    def may_be_missing(module: str, name: str) -> bool:
+        known = f"{PORTABLE_NAMES.get(module, '')} {NAMES_OF_EVERY_BUILD.get(module, '')}"
+        return module in NAMES_OF_EVERY_BUILD and name not in known.split()
+
+    nodes = list(ast.walk(ast.parse(source)))
+    imported = {alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names}
+    for node in nodes:
+        match node:
+            case ast.ImportFrom(module, names):
+                yield from (f"{module}.{alias.name}" for alias in names if may_be_missing(module, alias.name))
+            case ast.Attribute(ast.Name(module), name) if module in imported and may_be_missing(module, name):
+                yield f"{module}.{name}"
+            case ast.Call(ast.Name("hasattr" | "getattr"), [ast.Name(module), *_]) if module in NAMES_OF_EVERY_BUILD:
+                yield f"a probe of {module}"
+
+
+def test_no_feature_depends_on_how_python_was_built() -> None:
+    """Supply a newer name in dfs/system/syscalls.py, and decide by `sys.platform` instead of a probe."""
+    sources = {str(path.relative_to(PACKAGE)): path.read_text() for path in PACKAGE.rglob("*.py")}
+    found = {name: used for name, source in sources.items() if (used := set(build_dependencies(source)))}
+    assert not found
+
+
+@pytest.mark.parametrize(
+    "source", ["import socket; socket.TCP_NOTSENT_LOWAT", "from os import memfd_create", "getattr(os, 'RWF_NOWAIT', 0)"]
+)
+def test_build_dependency_is_found(source: str) -> None:
+    assert len(list(build_dependencies(source))) == 1
+
+
 def test_commands_and_library_import_without_unix_modules() -> None:
     program = """
 import asyncio, concurrent.futures.thread, importlib, os, random, signal, sys
 sys.modules.update(dict.fromkeys(["fcntl", "grp", "pwd", "resource", "termios"]))
+from dfs.system import host
+host.after_fork = lambda _: None
 del os.register_at_fork, signal.SIGKILL, signal.SIGQUIT, signal.SIGCHLD
 from dfs.cli.registry import COMMANDS
 for module in ("dfs.fsspec", "dfs.admin.recovery.exports", *(entry.module for entry in COMMANDS.values())):

@@ -47,6 +47,7 @@ from dfs.rules.ids import ChunkHandle
 from dfs.runtime.log import get_logger
 from dfs.system.descriptors import write_at
 from dfs.system.files import opened_fd
+from dfs.system.syscalls import memfd_create
 
 RECORD_MAGIC = b"DFSr"
 RECORD_VERSION = 1
@@ -236,7 +237,7 @@ def _read_index(path: Path, size: int) -> ScannedVolume | None:
 def _scan_skipping_bad_pages(fd: int, size: int, name: VolumeName) -> ScannedVolume:
     """Scan an in-memory copy of a volume file in which unreadable pages are replaced with zeros."""
     data, bad_pages = read_skipping_bad_pages(fd, 0, size)
-    copy = os.memfd_create("volume")
+    copy = memfd_create("volume")
     try:
         write_at(copy, data, 0)
         return scan_volume(copy, size, name, bad_pages)

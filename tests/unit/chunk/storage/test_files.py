@@ -448,7 +448,6 @@ def test_only_a_random_read_is_loaded_without_readahead(monkeypatch: pytest.Monk
         return 1
 
     hints = []
-    monkeypatch.setattr(writeback, "NO_WAIT", 8)
     monkeypatch.setattr(writeback, "read_with_flags", read_cached)
     monkeypatch.setattr(os, "posix_fadvise", lambda *hint: hints.append(hint))
     writeback.load_pages(3, 100, 50)
