@@ -12,6 +12,7 @@ from dfs import paths
 from dfs.cli.exit_codes import Failures, report
 from dfs.errors import ConfigError, DfsError
 from dfs.rules.formatting import shell_quote
+from dfs.system import presence
 
 if TYPE_CHECKING:
     from dfs.client import ClusterAccess, DfsClient
@@ -142,7 +143,7 @@ class Cli:
         is_chosen = self.config or self.environ.get("DFS_CONFIG")
         try:
             own, here = Path(self.settings.config or "").expanduser(), self.find_config()
-            if is_chosen or here is None or here == SYSTEM_CONFIG or not own.is_file() or here.samefile(own):
+            if is_chosen or here is None or here == SYSTEM_CONFIG or not presence.is_file(own) or here.samefile(own):
                 return ""
         except DfsError, OSError:  # for example, an unreadable directory
             return ""

@@ -19,6 +19,7 @@ from dfs.s3.credentials import ID_VARIABLE, SECRET_VARIABLE, from_environment
 from dfs.s3.protocol.cors import parse_origins
 from dfs.s3.protocol.host_names import parse_domain
 from dfs.s3.protocol.request import is_dns_compatible
+from dfs.system import presence
 from dfs.web.origins import public_origin
 
 SECRETS_DIRECTORY: Final = Path("/run/secrets")
@@ -182,7 +183,7 @@ def _read_secret(name: str) -> str:
     """Read a container's secret of this name, or else this file. MinIO would fall back to a default password."""
     path = SECRETS_DIRECTORY / name
     try:
-        return decode_text((path if path.is_file() else Path(name)).read_bytes()).strip()
+        return decode_text((path if presence.is_file(path) else Path(name)).read_bytes()).strip()
     except OSError as error:  # the name is not quoted, because it may be the secret itself
         raise ConfigError(f"the file cannot be read: {error.strerror}") from None
 

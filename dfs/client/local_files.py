@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 from dfs.errors import AlreadyExists, Conflict, DfsError, IsADirectory, LocalFileError, NotADirectory, NotFound
+from dfs.system import presence
 from dfs.system.descriptor_paths import descriptor_entry
 from dfs.system.descriptors import (
     NO_FOLLOW,
@@ -281,13 +282,13 @@ class NewFile:
         self._target = target
         self._temporary: Path | None = None
         self._file: SharedFd | None = None
-        if target.is_dir():
+        if presence.is_dir(target):
             raise IsADirectory(f"the local target {str(target)!r} is a directory; give the name of a file in it").about(
                 str(target)
             )
         with contextlib.suppress(OSError):  # fall back to a named file, which reports any real error
             self._file = SharedFd(open_unnamed(target.parent, mode))
-        if self._file is None or not Path(proc_name(self._file.fd)).exists():
+        if self._file is None or not presence.exists(Path(proc_name(self._file.fd))):
             self._make_named(mode)
 
     def _make_named(self, mode: int) -> None:
@@ -305,7 +306,7 @@ class NewFile:
                 continue  # another process took it for a leftover and is removing it
             except OSError:
                 return  # without flock, leftovers cannot be identified and are kept
-            if temporary.exists():  # it was not removed as a leftover before the lock was taken
+            if presence.exists(temporary):  # it was not removed as a leftover before the lock was taken
                 _clear_leftovers(self._target)
                 return
 
@@ -427,7 +428,7 @@ def open_special(target: Path, buffering: int = -1) -> BinaryIO:
     try:
         if (fd := own_descriptor(target)) is not None:  # reopening would lose the offset, and fails for a socket
             return open(target, "wb", buffering, opener=lambda *_: os.dup(fd))
-        return target.open("ab" if target.is_file() else "wb", buffering)
+        return target.open("ab" if presence.is_file(target) else "wb", buffering)
     except OSError as error:
         raise local_error(error, "open", target) from None
 
@@ -435,7 +436,7 @@ def open_special(target: Path, buffering: int = -1) -> BinaryIO:
 def is_special(target: Path) -> bool:
     """Whether `target` leads to an open stream, a device, a FIFO or a socket: it is written into, never replaced."""
     if descriptor_entry(target) is not None:
-        return not target.is_dir()
+        return not presence.is_dir(target)
     try:
         mode = target.stat().st_mode
     except OSError:
@@ -445,7 +446,7 @@ def is_special(target: Path) -> bool:
 
 def drop_special_link(target: Path) -> None:
     """Remove a symbolic link to a special file, so that a tree download replaces it instead of writing through it."""
-    if target.is_symlink() and is_special(target):
+    if presence.is_symlink(target) and is_special(target):
         target.unlink()
 
 

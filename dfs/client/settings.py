@@ -18,6 +18,7 @@ from dfs.config import REPLICATION_MAX, decode_text
 from dfs.errors import ConfigError, DfsError
 from dfs.rules.addresses import split_proxy
 from dfs.rules.formatting import shell_quote
+from dfs.system import presence
 from dfs.system.files import Sync, publish_file
 
 ENVIRONMENT_KEY: Final = "DFS_SETTINGS"
@@ -77,7 +78,7 @@ class Settings:
     def load(cls, path: Path) -> Settings:
         """Load the settings, or defaults if the file is missing; raise `ConfigError` if it is damaged."""
         try:
-            if not path.exists():
+            if not presence.exists(path):
                 return cls()
             if path.stat().st_size > FILE_SIZE_MAX:
                 raise ConfigError(f"over {FILE_SIZE_MAX} bytes")

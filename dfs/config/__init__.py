@@ -21,6 +21,7 @@ from dfs.config.settings import ChunkServerConfig, ClusterConfig, MasterConfig, 
 from dfs.config.values import CHUNK_SIZE_MAX, GIB, KIB, MIB, REPLICATION_MAX, parse_duration, parse_rate, parse_size
 from dfs.errors import ConfigError
 from dfs.rules.addresses import RACK_UNSET, host_of, split_address
+from dfs.system import presence
 
 __all__ = [
     "BYTE_ORDER_MARKS",
@@ -83,7 +84,7 @@ def _is_file(path: Path) -> bool:
 
     def test() -> None:
         try:
-            outcomes.put(path.is_file())
+            outcomes.put(presence.is_file(path))
         except OSError as error:
             outcomes.put(error)
 
@@ -91,7 +92,7 @@ def _is_file(path: Path) -> bool:
     try:
         thread.start()
     except RuntimeError:  # at the limit of threads
-        return path.is_file()
+        return presence.is_file(path)
     thread.join(SEARCH_TIMEOUT_S)
     if outcomes.empty():
         raise ConfigError(f"the current directory {path.parent} does not respond; change to another one")

@@ -14,6 +14,7 @@ from dfs.config.values import CLUSTER_VALUES, did_you_mean, node_name
 from dfs.errors import ConfigError
 from dfs.paths import configured_path, to_local
 from dfs.rules.addresses import NOT_IN_ADDRESS, RACK_UNSET, split_address
+from dfs.system import presence
 
 MASTERS_MAX = 9  # each write waits for a majority, so more masters only add latency
 CHUNK_SERVERS_MAX = 10_000  # one leader cannot handle more heartbeats per second
@@ -241,10 +242,10 @@ def _anchor(source: Path, secret_file: str) -> Path:
     It is the directory of `source`, unless `source` is a symbolic link and the secret file exists only relative to its
     target.
     """
-    real = Path(os.path.realpath(source)) if source.is_symlink() else source
+    real = Path(os.path.realpath(source)) if presence.is_symlink(source) else source
     secret_file = to_local(secret_file)
     try:
-        is_there = not (source.parent / secret_file).exists() and (real.parent / secret_file).exists()
+        is_there = not presence.exists(source.parent / secret_file) and presence.exists(real.parent / secret_file)
     except OSError:  # no permission to search the directory
         return source.parent
     return real.parent if is_there else source.parent

@@ -19,6 +19,7 @@ from dfs.errors import AlreadyExists, DfsError, NotFound
 from dfs.mount import device
 from dfs.mount.handover.saved import REPORT
 from dfs.runtime.log import get_logger
+from dfs.system import presence
 from dfs.system.files import Sync, publish_file
 
 SCAN_EVERY_S: Final = 10.0
@@ -67,7 +68,7 @@ class Events:
         with report.open("rb") as file:
             report_id = hashlib.sha256(bytes(report) + file.readline()).hexdigest()[:16]
             posted = self._state.home(name) / f"posted-{report_id}"
-            start = file.seek(int(posted.read_bytes()) if posted.exists() else 0)
+            start = file.seek(int(posted.read_bytes()) if presence.exists(posted) else 0)
             lines = [line for line in file if line.endswith(b"\n")]  # a mount may be writing the last one
         if not lines:
             return

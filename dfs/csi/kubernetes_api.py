@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from dfs.errors import AlreadyExists, ConfigError, ConnectionFailed, NotFound
+from dfs.system import presence
 
 SERVICE_ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 TIMEOUT_S: Final = 10.0
@@ -30,7 +31,7 @@ class KubernetesApi:
     def of_pod(cls) -> KubernetesApi | None:
         """Return None outside Kubernetes, and in a pod without a service account."""
         host, port = (os.environ.get(f"KUBERNETES_SERVICE_{name}") for name in ("HOST", "PORT"))
-        return cls(host, int(port), SERVICE_ACCOUNT) if host and port and SERVICE_ACCOUNT.exists() else None
+        return cls(host, int(port), SERVICE_ACCOUNT) if host and port and presence.exists(SERVICE_ACCOUNT) else None
 
     @property
     def namespace(self) -> str:

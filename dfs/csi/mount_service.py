@@ -41,6 +41,7 @@ from dfs.mount.hosted import HostedMount
 from dfs.mount.supervisor import SIGNALS, STOP_SIGNALS
 from dfs.mount.task import Task
 from dfs.runtime.log import configure, flush, format_value, get_logger
+from dfs.system import presence
 from dfs.system.files import Sync, publish_file
 from dfs.system.parent_death import die_with
 
@@ -170,7 +171,7 @@ class MountService:
                     log.error("mount_lost", directory=directory, effect="data that was not committed is lost")
                     if directory / DRAFT not in files:  # that stays for the metrics
                         saved.remove()
-        if not files and name not in self._volumes and not self._state.staging_file(name).exists():
+        if not files and name not in self._volumes and not presence.exists(self._state.staging_file(name)):
             shutil.rmtree(self._state.home(name))
 
     # --- child processes ------------------------------------------------------------------------------------

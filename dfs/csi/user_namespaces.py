@@ -13,6 +13,8 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
 
+from dfs.system import presence
+
 MAPPINGS_FILE: Final = "../../../../userns"  # pods/UID/userns, from pods/UID/volumes/kubernetes.io~csi/PV/mount
 OPEN_TREE: Final = 428  # system calls, which older C libraries lack
 MOUNT_SETATTR: Final = 442
@@ -25,7 +27,10 @@ _HOLD_NAMESPACE: Final = ("unshare", "--map-root-user", "sh", "-c", "echo; read 
 def id_mapping_problem(target: Path) -> str:
     """Return why the pod of a published volume cannot use it, or "". Sends no request to the volume's daemon."""
     with suppress(OSError):
-        if Path(os.path.normpath(target / MAPPINGS_FILE)).exists() and _id_mapping_error(target) == errno.EINVAL:
+        if (
+            presence.exists(Path(os.path.normpath(target / MAPPINGS_FILE)))
+            and _id_mapping_error(target) == errno.EINVAL
+        ):
             return (
                 "the pod has `hostUsers: false`, but the volume cannot be ID-mapped. That needs Linux 6.12 and a mount"
                 " made by dfs 0.7 or later; after an upgrade, stop all pods of the volume on this node"

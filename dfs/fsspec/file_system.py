@@ -46,6 +46,7 @@ from dfs.fsspec.files import AtomicTransaction, CachedFile, ReadFile, WrittenFil
 from dfs.fsspec.planning import Pairs, plan_copy, plan_get, plan_put
 from dfs.fsspec.urls import SCHEME, has_directory_suffix, to_path, warn_about_unknown_options
 from dfs.net.messages import PACKED_FILES_MAX
+from dfs.system import presence
 
 PARALLEL_FILES: Final = 8  # files that `cat_ranges` reads concurrently
 # Errors that mean that a path does not resolve to anything.
@@ -575,7 +576,7 @@ class DfsFileSystem(AbstractFileSystem):
         self, lpath: Any, rpath: str, callback: Callback = DEFAULT_CALLBACK, mode: str = "overwrite", **_: Any
     ) -> None:
         source, target = Path(make_path_posix(lpath)), self._strip_protocol(rpath)
-        if source.is_dir():
+        if presence.is_dir(source):
             self.client.make_directory(target, parents=True)
             return
         callback.set_size(source.stat().st_size)
@@ -605,7 +606,7 @@ class DfsFileSystem(AbstractFileSystem):
         for index, (local, remote) in enumerate(pairs):
             if last[remote] != index:  # batches are not ordered, and a later source must overwrite this one
                 self.put_file(local, remote, mode=mode)
-            elif remote not in parents or not Path(local).is_dir():
+            elif remote not in parents or not presence.is_dir(Path(local)):
                 items.append(PackItem(cast(Path, local), remote))  # a Path per file would add a third to the read time
                 continue
             elif not self.auto_mkdir:  # otherwise, uploading its contents creates it

@@ -19,6 +19,7 @@ from dfs import paths
 from dfs.client.local_names import name_error, refused_paths
 from dfs.errors import LocalFileError
 from dfs.fsspec.urls import has_directory_suffix, to_path
+from dfs.system import presence
 from dfs.system.directories import with_slashes
 from dfs.system.file_names import name_problem
 
@@ -72,7 +73,7 @@ def _plan_tree(fs: AbstractFileSystem, lpath: Any, rpath: Any) -> Pairs | None:
         return None
     source = make_path_posix(lpath)
     root = source.rstrip("/")
-    if not root or not Path(root).is_dir():
+    if not root or not presence.is_dir(Path(root)):
         return None
     target = to_path(rpath)
     if not has_directory_suffix(source) and (has_directory_suffix(rpath) or fs.isdir(target)):

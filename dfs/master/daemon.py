@@ -195,7 +195,7 @@ async def _start_log(raft: ReplicatedLog, master: MasterConfig) -> None:
 
 
 def _names_in(directory: Path) -> set[str]:
-    """Return the names in a directory. Avoids `Path.exists` and `Path.glob`, which hide errors in newer Pythons."""
+    """Return the names in a directory. An absent one has none, and an unreadable one raises `OSError`."""
     try:
         return {entry.name for entry in directory.iterdir()}
     except FileNotFoundError:

@@ -23,6 +23,7 @@ from typing import Final
 from dfs import paths
 from dfs.errors import ConfigError, InvalidArgument, LocalFileError, Unsupported
 from dfs.mount.options import DEFAULT_LABEL, MountOptions, split_source
+from dfs.system import presence
 from dfs.system.mounts import call_mount, parse_mountinfo, read_mounts
 
 DEVICE: Final = Path("/dev/fuse")
@@ -137,7 +138,7 @@ def mounted_at(mount_point: Path) -> Path:
     known = {found.mount_point for found in mounts()}
     for _ in range(LINKS_MAX):
         mount_point = Path(os.path.realpath(mount_point.parent)) / mount_point.name
-        if mount_point in known or not mount_point.is_symlink():
+        if mount_point in known or not presence.is_symlink(mount_point):
             break
         mount_point = mount_point.parent / mount_point.readlink()
     return mount_point
@@ -171,7 +172,7 @@ def _require_mount(mount_point: Path) -> None:
 
 def mount(mount_point: Path, source: str, options: MountOptions = DEFAULTS) -> int:
     """Mount a FUSE file system and return the descriptor from which its requests are read."""
-    if not DEVICE.exists():
+    if not presence.exists(DEVICE):
         raise ConfigError(
             f"{DEVICE} does not exist: load the kernel module (modprobe fuse), or start the container with"
             " --device /dev/fuse"
@@ -244,7 +245,7 @@ def _mount_by_helper(mount_point: Path, source: str, words: list[str]) -> int:
         )
         if done.returncode:
             reason = done.stderr.decode(errors="replace").strip()
-            if "Permission denied" in reason and APPARMOR.exists():
+            if "Permission denied" in reason and presence.exists(APPARMOR):
                 reason += (
                     f"; AppArmor may restrict where {HELPER} can mount: use a mount point in your home directory, /mnt"
                     f" or /media, or allow this one in {APPARMOR.parent}/local/{APPARMOR.name}"

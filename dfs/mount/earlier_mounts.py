@@ -10,6 +10,7 @@ from dfs.errors import DfsError
 from dfs.mount.handover.saved import SavedState, copies_directory, has_copies, reports, saved_directories
 from dfs.mount.supervisor import Held, python
 from dfs.runtime.log import get_logger
+from dfs.system import presence
 
 if TYPE_CHECKING:
     from dfs.mount.task import Task
@@ -104,6 +105,6 @@ def _start_sender(directory: Path, task: Task) -> _Status | None:
         reason = done.stderr.decode(errors="replace").strip()[-500:]
     except _UNREADABLE as error:
         reason = str(error)
-    if directory.exists():
+    if presence.exists(directory):
         log.error("mount_changes_not_resumed", directory=directory, reason=reason)
     return _Status(reason)

@@ -24,6 +24,7 @@ from dfs.raft.transport import RaftTransport
 from dfs.raft.wire import StateChecksum
 from dfs.rules.feature_level import LEVEL, LEVEL_STATE_CHECKSUMS
 from dfs.runtime.log import get_logger
+from dfs.system import presence
 from dfs.system.files import Sync, replace_file
 
 EXCLUDED_FILE: Final = "excluded"  # holds the reason; while it exists, the master serves nothing
@@ -61,7 +62,7 @@ class StateChecksums:
         self._has_news = False
         self._dispute = ""
         self._marker = engine.journal.directory.parent / UNCONFIRMED_FILE
-        self._is_unconfirmed = self._marker.exists()
+        self._is_unconfirmed = presence.exists(self._marker)
         self._installed_index = 0  # of the last checkpoint that this process has received
         engine.on_checksum_entry, engine.before_install = self._compute, self._mark_unconfirmed
 

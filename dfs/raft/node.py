@@ -36,6 +36,7 @@ from dfs.raft.transport import RaftTransport
 from dfs.raft.wire import JoinQuery, PreVote, TakeOver
 from dfs.rules.feature_level import LEVEL_FIRST
 from dfs.runtime.log import get_logger
+from dfs.system import presence
 from dfs.system.files import make_directory, opened_fd, sync_files
 
 POLL_INTERVAL_S = 0.01
@@ -214,7 +215,7 @@ class RaftNode:
                 raise
         if is_copy(self._directory / "log", fsync=self._fsync) and not self._has_always_been_alone():
             for part in ("log", "checkpoints"):
-                if self._fsync and (self._directory / part).exists():
+                if self._fsync and presence.exists(self._directory / part):
                     sync_files(self._directory / part)
             identity.reset_disk_id()
             membership.leave()  # before opening the journal, which would record the directory as an original
@@ -315,7 +316,7 @@ class RaftNode:
             with contextlib.suppress(errors.ConfigError):  # an exclusive lock, as by flock(1), is not that of a restore
                 if not self._try_lock(parent):
                     return None
-            if (data_dir / DRAFT).exists() and not self._directory.exists():
+            if presence.exists(data_dir / DRAFT) and not presence.exists(self._directory):
                 raise errors.ConfigError(
                     f"data directory {data_dir} of master {self.name} holds an unfinished restore or import; if the "
                     f"other masters have a leader, remove {data_dir / DRAFT}, and otherwise repeat that command"

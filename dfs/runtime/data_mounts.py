@@ -26,7 +26,7 @@ import platformdirs
 from dfs.errors import ConfigError
 from dfs.rules.formatting import shell_quote
 from dfs.runtime.log import get_logger
-from dfs.system import users
+from dfs.system import presence, users
 from dfs.system.files import PRIVATE_MODE, Sync, make_directory, publish_file, replace_file
 from dfs.system.mounts import MOUNT_TABLE, parse_mountinfo
 
@@ -169,7 +169,7 @@ def _record_directories() -> list[Path]:
     """Return the places for records, the preferred one first. A home directory that is absent is not created."""
     places = [Path(os.environ.get("TMPDIR") or "/var/tmp", f"dfs-mounts-{os.geteuid()}")]  # noqa: S108 - see `_is_own`
     with contextlib.suppress(RuntimeError, OSError):  # the user has no home directory, or cannot enter it
-        if os.environ.get("XDG_STATE_HOME") or Path.home().is_dir():
+        if os.environ.get("XDG_STATE_HOME") or presence.is_dir(Path.home()):
             places.insert(0, Path(platformdirs.user_state_dir("dfs"), "mounts"))
     return [place for place in places if place.is_absolute()]
 

@@ -16,6 +16,7 @@ from dfs.client.local_files import settle
 from dfs.client.local_names import LocalNames
 from dfs.errors import LocalError
 from dfs.rules.partial_names import partial_file_name
+from dfs.system import presence
 from dfs.system.descriptors import replace
 from dfs.system.directories import file_mode, is_link, make_special, remove_if_present, remove_tree
 from dfs.system.file_names import LongPath, folded
@@ -35,7 +36,7 @@ class BackupDirectory:
 
     def create(self) -> None:
         """Create the backup directory and its parents, unless it exists."""
-        if not self._root.is_dir():
+        if not presence.is_dir(self._root):
             self._root.parent.mkdir(parents=True, exist_ok=True)
             _make_directory_like(self._target, self._root)
 
@@ -89,7 +90,7 @@ class BackupDirectory:
 
 
 def _is_directory(path: Path) -> bool:
-    return not is_link(path) and path.is_dir()
+    return not is_link(path) and presence.is_dir(path)
 
 
 def _make_directory_like(source: Path, target: Path) -> None:

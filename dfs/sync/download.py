@@ -30,7 +30,7 @@ from dfs.sync.resume.download import download_file
 from dfs.sync.source_cluster import SourceCluster
 from dfs.sync.transfer import Transfer
 from dfs.sync.xattrs import set_local_xattrs
-from dfs.system import descriptors
+from dfs.system import descriptors, presence
 from dfs.system.directories import is_link, make_link, make_special, remove_if_present
 from dfs.system.file_names import folded
 
@@ -107,7 +107,7 @@ class Download(Direction):
 
     def _check_source(self, *, is_foreign: bool, is_empty: bool) -> None:
         """Refuse to delete or replace any file for a source that looks like a cluster that has lost its data."""
-        if self.plan_options.is_forced or not (is_foreign or is_empty) or not self.local.is_dir():
+        if self.plan_options.is_forced or not (is_foreign or is_empty) or not presence.is_dir(self.local):
             return
         plan_options = self.plan_options._replace(is_forced=True, time_ms_min=self.time_ms_min)
         steps = plan_tree(

@@ -18,6 +18,7 @@ from dfs.sync.remote_tree import leads_to_directory
 from dfs.sync.resume.download import download_file
 from dfs.sync.transfer import Transfer
 from dfs.sync.walk import remote_pages
+from dfs.system import presence
 from dfs.system.descriptors import remove
 from dfs.system.directories import make_link
 
@@ -87,7 +88,7 @@ class Downloader:
         if os.path.lexists(local):
             if not self.force:
                 raise _exists(local)
-            if is_special(local) and not local.is_symlink():
+            if is_special(local) and not presence.is_symlink(local):
                 raise LocalError(f"{str(local)!r} is a device, FIFO or socket; a symbolic link does not replace it")
             remove(local)
         make_link(local, link, partial(leads_to_directory, self.transfer.client, path))
@@ -95,7 +96,7 @@ class Downloader:
 
     def _get_into_tree(self, size: int, path: str, local: Path) -> None:
         """Download one file of a tree; an existing symbolic link at `local` is replaced, never followed."""
-        if not local.is_symlink():
+        if not presence.is_symlink(local):
             self.get_file(size, path, local)
         elif self.force:
             drop_special_link(local)
@@ -108,14 +109,14 @@ class Downloader:
             self.transfer.skipped()
             self.transfer.skip_ahead(size)
             return
-        if local.is_dir():
+        if presence.is_dir(local):
             raise LocalError(f"the local target {str(local)!r} is a directory; cannot replace it with a file")
         if is_special(local):
             with open_special(local) as stream:
                 self.transfer.client.get(path, stream, progress=self.transfer.advance)
             self.transfer.completed(str(local), size)
             return
-        if local.is_symlink() and self.force:
+        if presence.is_symlink(local) and self.force:
             self.check_target(local)
             local = Path(os.path.realpath(local))  # an explicitly named link is kept, and its target is replaced
         if os.path.lexists(local) and not self.force:
@@ -129,7 +130,7 @@ class Downloader:
                 local.chmod(stat.S_IMODE(local.stat().st_mode) | bits)
 
     def _fetch(self, size: int, path: str, local: Path) -> None:
-        keeps_mode = self.force and local.is_file() and not local.is_symlink()
+        keeps_mode = self.force and presence.is_file(local) and not presence.is_symlink(local)
         try:
             status = download_file(self.transfer, path, size, local, overwrite=self.force, preserve=self.preserve)
         except AlreadyExists as error:

@@ -32,6 +32,7 @@ from dfs.sync.resume.upload import upload_file
 from dfs.sync.sources import has_true_size, opened_source, with_growing_hint
 from dfs.sync.transfer import FILE_ERRORS, Transfer
 from dfs.sync.walk import local_entries, make_root
+from dfs.system import presence
 from dfs.system.descriptors import remove
 from dfs.system.file_names import LongPath
 
@@ -216,4 +217,6 @@ class _TreeUpload:
     def _earlier_source(self, path: Path) -> str | None:
         """Return the file in an earlier source directory that has the same target as `path`, if any."""
         others = (LongPath(tree, path.relative_to(self._source)) for tree in self._earlier)
-        return next((str(other) for other in others if other.is_file() and not other.is_symlink()), None)
+        return next(
+            (str(other) for other in others if presence.is_file(other) and not presence.is_symlink(other)), None
+        )

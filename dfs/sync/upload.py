@@ -32,6 +32,7 @@ from dfs.sync.resume.upload import upload_file
 from dfs.sync.same_size import set_remote_time
 from dfs.sync.walk import make_root
 from dfs.sync.xattrs import UnchangedFile, initial_xattrs, local_names, set_remote_xattrs
+from dfs.system import presence
 from dfs.system.users import effective_group_id, effective_user_id
 
 _SPECIAL_TYPES: Final = {Type.PIPE: stat.S_IFIFO, Type.SOCKET: stat.S_IFSOCK}
@@ -42,9 +43,9 @@ class Upload(Direction):
     """A sync from a local directory to the cluster."""
 
     def copy_content(self) -> None:
-        if not self.local.exists():
+        if not presence.exists(self.local):
             raise LocalNotFound(f"{str(self.local)!r} does not exist")
-        if not self.local.is_dir():
+        if not presence.is_dir(self.local):
             raise LocalNotFound(f"{str(self.local)!r} is a file; use `dfs put`")
         if self.plan_options.hard_links and self.feature_level < LEVEL_INODES:
             raise Unsupported(

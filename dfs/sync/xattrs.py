@@ -21,6 +21,7 @@ from dfs.net.parts import PORTABLE_XATTR, FileStatus, NewAttributes
 from dfs.paths import basename, from_local, to_local
 from dfs.rules.feature_level import LEVEL_OBJECTS
 from dfs.sync.attributes import Preserve, XattrChanges, Xattrs
+from dfs.system import presence
 from dfs.system.extended_attributes import get_xattr, list_xattrs, set_xattr
 from dfs.system.users import effective_user_id
 
@@ -124,8 +125,8 @@ def initial_xattrs(client: DfsClient, path: Path, preserve: Preserve) -> tuple[t
     if not portable.is_metadata(xattrs.get(PORTABLE_XATTR, b"")):
         return tuple(xattrs.items())
     encoded = xattrs.pop(PORTABLE_XATTR)
-    with contextlib.suppress(InvalidArgument), io.BytesIO() if path.is_dir() else path.open("rb") as file:
-        size = 0 if path.is_dir() else os.fstat(file.fileno()).st_size
+    with contextlib.suppress(InvalidArgument), io.BytesIO() if presence.is_dir(path) else path.open("rb") as file:
+        size = 0 if presence.is_dir(path) else os.fstat(file.fileno()).st_size
         mtime_us = path.stat().st_mtime_ns // 1000
         converted = dict(_converted(client, encoded, size, file.read, from_local(path.name), mtime_us).xattrs)
         xattrs |= {name: value for name, value in converted.items() if value is not None}

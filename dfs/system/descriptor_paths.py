@@ -8,6 +8,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, Final
 
+from dfs.system import presence
+
 _SYMLINKS_MAX: Final = 40  # as in the kernel's path resolution
 _DESCRIPTOR_DIRECTORY: Final = re.compile(r"/dev/fd|/proc/(\d+)(?:/task/\d+)?/fd")  # macOS, Linux
 
@@ -57,4 +59,4 @@ def rewound_path(file: IO[bytes]) -> Path:
     if sys.platform == "win32":
         return Path(file.name)
     path = Path(f"/proc/self/fd/{file.fileno()}")
-    return path if path.exists() else Path(f"/dev/fd/{file.fileno()}")
+    return path if presence.exists(path) else Path(f"/dev/fd/{file.fileno()}")

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
-from dfs.system import descriptors
+from dfs.system import descriptors, presence
 
 PRIVATE_MODE: Final = 0o600
 PUBLIC_MODE: Final = 0o666  # subject to the umask
@@ -51,7 +51,7 @@ def sync_directory(directory: Path) -> None:
 
 def sync_files(directory: Path) -> None:
     """Fsync a directory and its files, which may exist only in the page cache if they were just copied there."""
-    for path in directory.glob("*"):
+    for path in presence.matching(directory, "*"):
         with opened_fd(path, os.O_RDONLY) as fd:
             os.fsync(fd)
     sync_directory(directory)
@@ -62,8 +62,8 @@ def make_directory(directory: Path, *, syncs_existing: bool = False) -> None:
 
     With `syncs_existing`, the entry of `directory` is fsynced even if it exists: its creator may not have done that.
     """
-    entries = [directory] if syncs_existing or not directory.exists() else []
-    entries += [parent for parent in directory.parents if not parent.exists()]
+    entries = [directory] if syncs_existing or not presence.exists(directory) else []
+    entries += [parent for parent in directory.parents if not presence.exists(parent)]
     directory.mkdir(parents=True, exist_ok=True, mode=0o700)
     for path in entries:
         sync_directory(path.parent)

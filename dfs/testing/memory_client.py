@@ -53,6 +53,7 @@ from dfs.net.parts import (
     TrashEntry,
 )
 from dfs.rules import checksum
+from dfs.system import presence
 from dfs.testing.memory_inspection import MemoryInspection
 from dfs.testing.memory_packing import MemoryPacking
 
@@ -408,7 +409,7 @@ class MemoryClient(MemoryPacking):
             progress(len(data))
         if not isinstance(target, Path):
             target.write(data)
-        elif not overwrite and target.exists():
+        elif not overwrite and presence.exists(target):
             raise AlreadyExists(f"the local file {str(target)!r} exists")
         else:
             temporary = target.with_name(f".{target.name}.part")

@@ -10,6 +10,7 @@ from dfs.client.unpacking import UnpackEvents, UnpackItem
 from dfs.errors import DfsError, IsADirectory
 from dfs.net.messages import LocateManyReply
 from dfs.net.parts import FileStatus, Kind, LocatedFile, NewExtent
+from dfs.system import presence
 
 PAGE = 3  # entries per page; few, so that tests get several pages
 
@@ -40,7 +41,7 @@ class MemoryPacking:
     ) -> None:
         for item in items:
             try:
-                if item.source.is_dir():
+                if presence.is_dir(item.source):
                     raise IsADirectory(f"{item.source} is a directory")
                 mtime_ms = kept_time_us(item.source.stat().st_mtime_ns) // 1000 if keeps_time else 0
                 status = self.put(

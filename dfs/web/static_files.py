@@ -6,6 +6,8 @@ from importlib.resources.abc import Traversable
 from pathlib import PurePath
 from typing import Final, TypeAlias
 
+from dfs.system import presence
+
 StaticFile: TypeAlias = tuple[dict[str, str], bytes]  # headers and content
 
 _TYPES: Final = {
@@ -27,7 +29,7 @@ def load() -> dict[str, StaticFile]:
 
 def _read(directory: Traversable, path: str, headers: dict[str, str]) -> Iterator[tuple[str, StaticFile]]:
     for file in directory.iterdir():
-        if file.is_dir():  # a library, whose version is in this name
+        if presence.is_dir(file):  # a library, whose version is in this name
             yield from _read(file, f"{path}/{file.name}", _CACHED)
         elif kind := _TYPES.get(PurePath(file.name).suffix):
             yield f"{path}/{file.name}", (headers | {"Content-Type": f"{kind}; charset=utf-8"}, file.read_bytes())

@@ -215,7 +215,7 @@ def fallocate(name: str, mode: str, offset: int, size: int) -> None:
 
 
 def copy_range(source: int, target: int, size: int, *offsets: int) -> int:
-    """Call copy_file_range(2), which some builds of Python lack. Without `offsets`, it uses those of the descriptors."""
+    """Call copy_file_range(2), which some builds of Python lack. Without `offsets`, the descriptors advance."""
     source_at, target_at = [ctypes.byref(ctypes.c_int64(offset)) for offset in offsets] or (None, None)
     count = libc.copy_file_range(source, source_at, target, target_at, ctypes.c_size_t(size), 0)
     if count < 0:

@@ -27,6 +27,7 @@ from dfs.client import ClusterAccess, DfsClient
 from dfs.config import load_config
 from dfs.errors import ConfigError, Conflict, DfsError, NotFound, Overloaded
 from dfs.runtime.clock import Deadline
+from dfs.system import presence
 from dfs.system.files import sync_directory
 
 SUFFIX = ".undo"
@@ -129,7 +130,7 @@ class RemoveCluster(msgspec.Struct, frozen=True, tag="remove_cluster"):
         return f"stop the throw-away cluster and remove {self.folder}"
 
     def undo(self) -> None:
-        if Path(self.config).exists():
+        if presence.exists(Path(self.config)):
             local = LocalCluster(load_config(Path(self.config)))
             for name in local.names:
                 with contextlib.suppress(DfsError):  # usually because the node is not running
@@ -140,7 +141,7 @@ class RemoveCluster(msgspec.Struct, frozen=True, tag="remove_cluster"):
             if Path(mount).is_mount():
                 run_subprocess(("umount", "--lazy", mount))
         shutil.rmtree(self.folder, ignore_errors=True)
-        if Path(self.folder).exists():
+        if presence.exists(Path(self.folder)):
             raise DfsError(f"cannot remove directory {self.folder}")
 
 
@@ -314,7 +315,7 @@ def unfinished(directory: Path, damaged: dict[Path, str] | None = None) -> list[
     An unreadable journal raises `ConfigError`, unless `damaged` is given to collect the error messages.
     """
     found = []
-    for path in sorted(directory.glob(f"*{SUFFIX}")):
+    for path in presence.matching(directory, f"*{SUFFIX}"):
         with contextlib.suppress(FileNotFoundError):  # the run has just finished
             with path.open("rb") as file:
                 is_alive = False

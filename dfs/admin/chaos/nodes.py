@@ -20,6 +20,7 @@ from dfs.admin.local.cluster import LocalCluster
 from dfs.admin.local.process import ProcessIdentity
 from dfs.config import ChunkServerConfig, ClusterConfig, MasterConfig
 from dfs.errors import ConfigError, InvalidArgument
+from dfs.system import presence
 
 FILLER_PIECE_SIZE = 1 << 20  # bytes
 FILLER = "filler"
@@ -129,7 +130,7 @@ def empty(directory: Path, kept: str = "") -> None:
     """Delete everything in a directory except the entry `kept`. The directory stays, as it may be a mount point."""
     for path in directory.iterdir():
         if path.name != kept:
-            shutil.rmtree(path) if path.is_dir() else path.unlink()
+            shutil.rmtree(path) if presence.is_dir(path) else path.unlink()
 
 
 def fill(filler: Path) -> None:

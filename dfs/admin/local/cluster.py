@@ -27,6 +27,7 @@ from dfs.rules.addresses import split_address
 from dfs.rules.formatting import shell_quote
 from dfs.runtime.clock import Deadline
 from dfs.runtime.log import FILE_SIZE_MAX, FILE_VARIABLE
+from dfs.system import presence
 from dfs.system.descriptors import lock_file
 from dfs.system.host import IS_LINUX
 
@@ -76,7 +77,7 @@ class LocalCluster:
     def died(self) -> list[str]:
         """Return the nodes that have a pid file but are not running."""
         running = self.pids()
-        return [name for name in self.names if name not in running and self.pid_path(name).exists()]
+        return [name for name in self.names if name not in running and presence.exists(self.pid_path(name))]
 
     def is_listening(self, name: str) -> bool:
         """Return whether a process accepts connections at a node's address, even one that hangs or has no pid file."""
@@ -131,7 +132,7 @@ class LocalCluster:
     def down(self, grace_s: float = STOP_GRACE_S, names: Collection[str] = ()) -> list[str]:
         """Stop the named nodes (default: all) with SIGTERM, then SIGKILL after `grace_s`; return those that ran."""
         self._check(*names)
-        if not self.config.run_dir.exists() and not self.pids():
+        if not presence.exists(self.config.run_dir) and not self.pids():
             return []
         self._make_directories()  # a /tmp cleaner may have removed them while the daemons were running
         with locked(self.config.run_dir):
@@ -174,7 +175,7 @@ class LocalCluster:
         While a master loads a large state, its progress is passed to `report`, and each advance restarts the timeout.
         With `must_settle`, also wait until the cluster is settled (dfs.admin.local.health).
         """
-        wanted = [name for name in self.names if self.pid_path(name).exists()]
+        wanted = [name for name in self.names if presence.exists(self.pid_path(name))]
         with self._watching(self.names, report) as check:
             wait_until_healthy(self.config, wanted, deadline, check, must_settle=must_settle)
 
@@ -252,14 +253,14 @@ class LocalCluster:
         self.config.check_folders(*dict(self.config.misread_folders))
         for directory in (self.config.run_dir, self.config.secret_file.parent):
             try:
-                missing = [known for known in (directory, *directory.parents) if not known.exists()]
+                missing = [known for known in (directory, *directory.parents) if not presence.exists(known)]
                 for known in reversed(missing):  # `parents=True` would not apply `mode` to the parents
                     known.mkdir(mode=0o700, exist_ok=True)
             except OSError as error:
                 raise ConfigError(f"cannot create directory {directory}: {error.strerror or error}") from None
 
     def _make_secret(self, running: Collection[str]) -> None:
-        if running and not self.config.secret_file.exists():  # the running daemons would reject a new secret
+        if running and not presence.exists(self.config.secret_file):  # the running daemons would reject a new secret
             raise ConfigError(
                 f"secret file {self.config.secret_file} is missing but still in use by {', '.join(running)}; restore"
                 " the file, or run `dfs down` and then `dfs up` to generate a new secret"

@@ -27,7 +27,7 @@ from dfs.net.sockets import is_own_address
 from dfs.rules.addresses import host_of, split_address
 from dfs.runtime.clock import Deadline
 from dfs.runtime.data_mounts import NEW_DISK_FILE
-from dfs.system import users
+from dfs.system import presence, users
 from dfs.system.files import Sync, publish_file
 from dfs.system.mounts import unescaped
 
@@ -47,7 +47,7 @@ def obstacles(program: Sequence[str]) -> list[str]:
     found = []
     if os.geteuid() != 0:
         found.append("only root can create the dfs user and the systemd units; run this command with sudo")
-    if not SYSTEMD_MARKER.is_dir():
+    if not presence.is_dir(SYSTEMD_MARKER):
         found.append(
             "this machine is not running systemd; run `dfs master --name NAME` and `dfs chunk --name NAME` under"
             " its service manager, or use `dfs up` for a cluster on one machine"
@@ -60,7 +60,7 @@ def obstacles(program: Sequence[str]) -> list[str]:
 def running_program() -> list[str]:
     """Return the command that runs this installation of dfs."""
     script = Path(sysconfig.get_path("scripts")) / "dfs"
-    return [str(script)] if script.is_file() else [sys.executable, "-m", "dfs"]
+    return [str(script)] if presence.is_file(script) else [sys.executable, "-m", "dfs"]
 
 
 def program_problem(program: Sequence[str]) -> str:
@@ -81,7 +81,7 @@ def program_problem(program: Sequence[str]) -> str:
 def unit_templates() -> dict[str, str]:
     """Return the units of deploy/, from a source tree or from where the wheel installed them."""
     directory = Path(dfs.__file__).parent.with_name("deploy")
-    if not (directory / plans.UNIT_FILES[0]).is_file():
+    if not presence.is_file(directory / plans.UNIT_FILES[0]):
         with contextlib.suppress(importlib.metadata.PackageNotFoundError):
             for file in importlib.metadata.files("dfs-raft") or ():
                 if file.name == plans.UNIT_FILES[0]:
@@ -149,7 +149,7 @@ def inspect_machine(wanted: Installation) -> Machine:
         has_user=users.find_user(USER) is not None,
         has_group=users.find_group(USER) is not None,
         entries=entries,
-        services={unit: _service(unit) for unit in units} if SYSTEMD_MARKER.is_dir() else {},
+        services={unit: _service(unit) for unit in units} if presence.is_dir(SYSTEMD_MARKER) else {},
         unmounted=unmounted_in(Path("/etc/fstab")),
     )
 
@@ -212,7 +212,7 @@ def apply_step(step: Run | Put) -> None:
 
 
 def _make_directory(path: Path, entry: Entry) -> None:
-    if not path.parent.exists():
+    if not presence.exists(path.parent):
         _make_directory(path.parent, entry)
     path.mkdir(mode=0o700)
     _set_rights(path, entry)

@@ -21,6 +21,7 @@ from dfs.raft.storage.offline import read_data_dir
 from dfs.rules.addresses import host_of
 from dfs.rules.formatting import count_text, utc_time
 from dfs.runtime.clock import SYSTEM_CLOCK
+from dfs.system import presence
 from dfs.system.descriptor_paths import rewound_path, scratch_file
 
 
@@ -53,7 +54,7 @@ def stopped_state(data_dir: Path, say: Callable[[str], None]) -> ExportSource:
     held = f"{data_dir} holds {count_text(summary.file_count, 'file')}, {changed}"
     say(f"{held}; `dfs admin recover` compares it with the backups")
     try:
-        if (data_dir / RAFT_DIRECTORY).exists():  # no master starts with a state that was set aside
+        if presence.exists(data_dir / RAFT_DIRECTORY):  # no master starts with a state that was set aside
             request_pin(state, data_dir, SYSTEM_CLOCK.wall_ms())
     except DfsError as error:
         say(f"warning: the export will not be pinned: {error.message}")

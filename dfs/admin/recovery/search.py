@@ -31,6 +31,7 @@ from dfs.raft.checksums import load_exclusion
 from dfs.rules.feature_level import LEVEL_SUMMARIES
 from dfs.runtime.clock import Deadline
 from dfs.runtime.data_mounts import find_unmounted
+from dfs.system import presence
 
 STATUS_TIMEOUT_S: Final = 5.0
 SUMMARY_TIMEOUT_S: Final = 1800.0  # a master without a leader loads its whole state
@@ -94,7 +95,7 @@ def read_export_file(path: Path) -> MasterState:
 
 
 def _read_path(path: Path, master: MasterConfig | None = None) -> MetadataCopy:
-    if master is None and not path.is_dir():
+    if master is None and not presence.is_dir(path):
         return MetadataCopy(CopyKind.EXPORT, summarize(read_export_file(path).parts), path)
     return MetadataCopy(CopyKind.DIRECTORY, summarize_directory(path), path, master)
 
@@ -107,8 +108,8 @@ def _other_directories(config: ClusterConfig) -> Iterator[Path]:
             renamed = sorted(data_dir.parent.glob(f"{glob.escape(data_dir.name)}[._~-]*"))
             for directory in (data_dir, *renamed):
                 is_other = any(directory == other.data_dir for other in config.masters if other is not master)
-                if not is_other and directory.is_dir():
-                    yield from [directory] if (directory / RAFT_DIRECTORY / "log").is_dir() else []
+                if not is_other and presence.is_dir(directory):
+                    yield from [directory] if presence.is_dir(directory / RAFT_DIRECTORY / "log") else []
                     yield from (it for it in sorted(directory.iterdir()) if is_set_aside(it.name))
 
 
@@ -163,7 +164,7 @@ def _read_stopped(master: MasterConfig) -> MasterCondition:
     """Describe a master of this machine that does not respond."""
     copy, presence, problem = None, Presence.STOPPED, ""
     try:
-        if (master.data_dir / RAFT_DIRECTORY).exists():
+        if presence.exists(master.data_dir / RAFT_DIRECTORY):
             copy = _read_path(master.data_dir, master)
     except ConfigError:
         presence, problem = Presence.RUNNING, MAY_BE_LOADING

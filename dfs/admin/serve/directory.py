@@ -48,6 +48,7 @@ from dfs.runtime.data_mounts import (
     remember_mounts,
 )
 from dfs.runtime.log import get_logger
+from dfs.system import presence
 from dfs.system.files import Sync, make_directory, opened_fd, publish_file
 
 INITIALIZED_FILE: Final = "initialized"
@@ -76,7 +77,7 @@ class Machine:
 
     @property
     def is_initialized(self) -> bool:
-        return self.config.source.with_name(INITIALIZED_FILE).exists()
+        return presence.exists(self.config.source.with_name(INITIALIZED_FILE))
 
     @property
     def is_new(self) -> bool:
@@ -134,7 +135,7 @@ def _check_disks(machine: Machine, *, creates: bool) -> None:
     directory = machine.config.source.parent
     if not creates and machine.is_new:
         raise _no_cluster(directory)
-    if (directory / NEW_DISK_FILE).exists():
+    if presence.exists(directory / NEW_DISK_FILE):
         for path in (*machine.master_directories, *machine.chunk_directories):
             if path.is_relative_to(os.path.normpath(directory)):
                 forget_mounts(path)
@@ -222,7 +223,7 @@ def _refuse_running_node(directory: Path) -> None:
 def _refuse_missing_chunks(machine: Machine) -> None:
     """Do not replace the only chunk server by an empty one: its writes would be lost when the real disk returns."""
     disks, names = machine.chunk_directories, (identity.IDENTITY_FILE, NEW_DISK_FILE)
-    if machine.is_initialized and disks and not any((disk / name).exists() for disk in disks for name in names):
+    if machine.is_initialized and disks and not any(presence.exists(disk / name) for disk in disks for name in names):
         raise ConfigError(
             f"{disks[0]} held the only copy of the data, but has no {identity.IDENTITY_FILE}; mount its disk or "
             f"restore a backup. To continue without that data, run `mkdir -p {shell_quote(str(disks[0]))} && touch "
@@ -250,7 +251,7 @@ def _with_free_ports(config: ClusterConfig, *, is_restored: bool) -> ClusterConf
 def _prepare_secret(machine: Machine) -> None:
     """Create the secret of a new cluster, or make it private again after a restore or a volume's `fsGroup`."""
     path = machine.config.secret_file
-    if not path.exists():
+    if not presence.exists(path):
         if not machine.is_alone:
             raise ConfigError(f"the secret file {path} does not exist; copy it from another machine of the cluster")
         if machine.is_initialized:
@@ -277,21 +278,23 @@ def _check_files(machine: Machine, *, is_restored: bool) -> None:
         if not is_restored and record.read_bytes() == user:
             return
     record.unlink(missing_ok=True)
-    pending = [path for path in (*machine.master_directories, *machine.chunk_directories) if path.exists()]
+    pending = [path for path in (*machine.master_directories, *machine.chunk_directories) if presence.exists(path)]
     for path in pending:
         with contextlib.suppress(PermissionError):
             path.chmod(0o700)
     while pending:
         path = pending.pop()
-        is_directory = path.is_dir()
+        is_directory = presence.is_dir(path)
         _require_access(path, os.R_OK | os.W_OK | (os.X_OK if is_directory else 0), machine.config.source.parent)
         if is_directory:
-            pending += (entry for entry in path.iterdir() if entry.name != "lost+found" and not entry.is_symlink())
+            pending += (
+                entry for entry in path.iterdir() if entry.name != "lost+found" and not presence.is_symlink(entry)
+            )
     publish_file(record, user, Sync.NONE)
 
 
 def _require_access(path: Path, wanted: int, directory: Path) -> None:
-    if path.exists() and not os.access(path, wanted):
+    if presence.exists(path) and not os.access(path, wanted):
         is_read_only = os.statvfs(path).f_flag & os.ST_RDONLY
         error = OSError("Read-only file system") if is_read_only else PermissionError("Permission denied")
         raise _unusable(path, error, directory)

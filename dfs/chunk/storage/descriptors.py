@@ -14,7 +14,7 @@ FD_CACHE_MAX = 256  # open replicas; each 64 MiB replica holds 4 KiB of checksum
 
 
 def path_exists(path: Path) -> bool:
-    """Return whether a path exists. Raise other `OSError`s, which `Path.exists` hides in Python 3.14 and later."""
+    """Return whether a path exists. Unlike in `presence.exists`, every error but ENOENT is a disk failure."""
     try:
         path.lstat()
     except FileNotFoundError:

@@ -33,6 +33,7 @@ from dfs.rules.formatting import shell_quote
 from dfs.rules.ids import ID_SIZE, ServerId, id_text, new_server_id
 from dfs.runtime.data_mounts import NEW_DISK_FILE, STAMP_FILE, install_command, owner_names
 from dfs.runtime.log import get_logger
+from dfs.system import presence
 from dfs.system.descriptors import lock_file
 from dfs.system.file_handle import file_handle
 from dfs.system.files import PRIVATE_MODE, Sync, make_directory, replace_file, sync_directory
@@ -310,7 +311,7 @@ def _refuse_open_tails(found: DataDirectory, server_id: ServerId) -> None:
     """
     if found.identity is None or found.identity.server_id == id_text(server_id):
         return
-    if any(path.suffix in ("", TAIL_SUFFIX) for path in (found.path / TAIL_DIRECTORY).glob("*")):
+    if any(path.suffix in ("", TAIL_SUFFIX) for path in presence.matching(found.path / TAIL_DIRECTORY, "*")):
         raise ConfigError(
             f"data directory {found.path} cannot be adopted yet: it holds appended records that the masters look for "
             f"only on chunk server {found.identity.server_id}. Remove {ADOPT_FILE!r} from it, and run it as a chunk "
@@ -392,5 +393,5 @@ def _mark_tails(path: Path) -> None:
 
     The original of such a chunk may have received more records since the copy was made.
     """
-    for tail in (path / TAIL_DIRECTORY).glob(f"*{TAIL_SUFFIX}"):
+    for tail in presence.matching(path / TAIL_DIRECTORY, f"*{TAIL_SUFFIX}"):
         tail.with_suffix(COPY_SUFFIX).touch(mode=0o600)

@@ -49,6 +49,7 @@ from dfs.rules.checksum import BLOCK_SIZE, Buffer, block_checksums, combine_bloc
 from dfs.rules.ids import ID_SIZE, ChunkHandle, ServerId, id_text
 from dfs.runtime.clock import Deadline, StallTimeout
 from dfs.runtime.log import get_logger
+from dfs.system import presence
 from dfs.system.files import sync_directory
 
 TAILS_MAX = 1024  # tails per server that accept records; the leader may keep sealed ones for a backup
@@ -609,7 +610,7 @@ class TailDirectories:
         """Durably create missing `tails/` directories and yield the files in all readable ones."""
         for directory in list(self._directories):
             try:
-                if not directory.exists():
+                if not presence.exists(directory):
                     directory.mkdir(mode=0o700)
                     sync_directory(directory.parent)
                 found = [path for path in directory.iterdir() if tail_handle(path) is not None]

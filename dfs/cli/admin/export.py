@@ -14,6 +14,7 @@ from dfs.cli.group import Command, pass_cli
 from dfs.cli.transfer.targets import check_target, is_stdout
 from dfs.client.local_files import is_special, replacing
 from dfs.errors import LocalError
+from dfs.system import presence
 
 DATA_DIR: Final = click.Path(file_okay=False, path_type=Path)
 DATA_DIR_HELP: Final = "Read the state from the data directory of a stopped master instead of the leader."
@@ -38,7 +39,7 @@ def admin_export(cli: Cli, file: str, force: bool, data_dir: Path | None) -> Non
     if file != "-":
         check_target(cli, Path(file))
     is_file = file != "-" and not is_special(Path(file))
-    if is_file and not force and Path(file).exists():
+    if is_file and not force and presence.exists(Path(file)):
         raise LocalError(f"{file!r} exists; add -f to replace it")
     with contextlib.ExitStack() as stack:
         if data_dir is None:

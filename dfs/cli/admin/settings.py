@@ -17,6 +17,7 @@ from dfs.cli.transfer.targets import check_target, is_stdout
 from dfs.client.local_files import is_special, replacing
 from dfs.errors import LocalError
 from dfs.rules.formatting import count_text
+from dfs.system import presence
 from dfs.system.files import PRIVATE_MODE, make_directory
 
 if TYPE_CHECKING:
@@ -49,7 +50,7 @@ def settings_save(cli: Cli, file: str, force: bool) -> None:
         sys.stdout.buffer.write(encode(read_settings(cli.client)))
         return
     check_target(cli, path := Path(file))
-    if not force and path.exists() and not is_special(path):
+    if not force and presence.exists(path) and not is_special(path):
         raise LocalError(f"{file!r} exists; add -f to replace it")
     settings = read_settings(cli.client)
     with replacing(path, PRIVATE_MODE) as stream:

@@ -30,6 +30,7 @@ from dfs.net.messages import KeyRights
 from dfs.net.security.auth import ClusterKey
 from dfs.rules.feature_level import LEVEL_OBJECTS
 from dfs.s3.setting_survey import survey_settings
+from dfs.system import presence
 from dfs.system.host import IS_LINUX
 
 _COLOUR: Final = {Level.OK: "good", Level.WARN: "doubtful", Level.FAIL: "bad"}
@@ -178,7 +179,7 @@ def _unstarted() -> ClusterConfig | None:
     """Load the default cluster.ini, which a failed `dfs up` leaves behind; return None if it is missing or invalid."""
     try:
         path = default_config()
-        return load_config(path) if path.exists() else None
+        return load_config(path) if presence.exists(path) else None
     except ConfigError:
         return None
 
@@ -245,6 +246,6 @@ def _stopped_nodes(seen: Observation) -> set[str]:
         local = LocalCluster(seen.config)
         with suppress(DfsError, OSError):  # the cluster belongs to another user
             if running := local.pids():
-                started = {name for name in local.names if local.log_path(name).exists()}
+                started = {name for name in local.names if presence.exists(local.log_path(name))}
                 return {name for name in started - {*running, *seen.log_reasons} if not local.is_listening(name)}
     return set()

@@ -28,6 +28,7 @@ from dfs.rules.addresses import host_of, is_loopback
 from dfs.rules.formatting import names_text, rough_duration, shell_quote
 from dfs.rules.quantities import parse_expiry
 from dfs.runtime.clock import SYSTEM_CLOCK
+from dfs.system import presence
 
 AHEAD_SHOWN_MS: Final = 5_000  # a smaller difference between the clocks may be message delay
 
@@ -288,11 +289,11 @@ def _checked_target(file: str | None, *, force: bool) -> Path | None:
     if file is None or file == "-":
         return None
     target = Path(file)
-    if target.is_dir():
+    if presence.is_dir(target):
         raise LocalError(f"{file} is a directory; give the name of the key file")
     if os.path.lexists(target) and not force:
         raise TargetExists(file)
-    if target.exists() and not target.is_file():
+    if presence.exists(target) and not presence.is_file(target):
         raise LocalError(f"{file} is not a regular file; omit --output to print the key file")
     try:
         tempfile.TemporaryFile(dir=target.parent).close()

@@ -26,6 +26,7 @@ from dfs.net.parts import NewAttributes
 from dfs.net.sockets import is_own_address
 from dfs.rules.formatting import shell_quote
 from dfs.runtime.clock import Deadline
+from dfs.system import presence
 
 WAIT: Final = (
     "Seconds to wait for the cluster to become healthy, or for a loading master to make progress (default 60)."
@@ -135,7 +136,7 @@ def _config_to_start(cli: Cli, names: Sequence[str] = ()) -> tuple[Path, bool]:
             f" dfs-master@NAME, dfs-chunk@NAME); `dfs status` shows its health; {new_cluster_hint()}"
         )
     if found is not None:
-        if not found.exists() and cli.config is None and str(found) == cli.settings.config:
+        if not presence.exists(found) and cli.config is None and str(found) == cli.settings.config:
             raise ConfigError(  # starting a new cluster instead would look like data loss
                 f"your cluster's configuration {found} does not exist: is its disk mounted, or was the"
                 " directory moved? Restore it, pass --config FILE, or forget that cluster with `dfs config"
@@ -143,7 +144,7 @@ def _config_to_start(cli: Cli, names: Sequence[str] = ()) -> tuple[Path, bool]:
             )
         return found.absolute(), False
     path = default_config()
-    if path.exists():
+    if presence.exists(path):
         return path, False
     if names:
         raise InvalidArgument("there is no cluster.ini yet; run `dfs up` without node names, or pass --config FILE")

@@ -10,9 +10,11 @@ from functools import cache
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from dfs.system import presence
+
 _PACKAGE: Final = Path(__file__).resolve().parents[2]
 # The wheel has the pages inside the package (see pyproject.toml). An editable install reads those of the repository.
-DOCS: Final = _PACKAGE / "docs" if (_PACKAGE / "docs").is_dir() else _PACKAGE.parent / "docs"
+DOCS: Final = _PACKAGE / "docs" if presence.is_dir(_PACKAGE / "docs") else _PACKAGE.parent / "docs"
 
 # The title of each part of the manual, and the patterns of its pages.
 TASK_PARTS: Final = {

@@ -25,6 +25,7 @@ from dfs.net.parts import Kind
 from dfs.sync.get import Downloader
 from dfs.sync.patterns import Rules
 from dfs.sync.walk import remote_sizes
+from dfs.system import presence
 from dfs.system.directories import with_slashes
 from dfs.system.file_names import LongPath
 
@@ -79,7 +80,7 @@ def get_command(
         failures.finish()
         return
     here = LongPath(target)
-    is_directory, is_many = here.is_dir(), len(typed) > 1 or len(sources) > 1
+    is_directory, is_many = presence.is_dir(here), len(typed) > 1 or len(sources) > 1
     if not is_directory and (is_many or (with_slashes(target).endswith("/") and sources[0][1].kind is Kind.FILE)):
         raise LocalError(f"the local target {target!r} is not a directory; create it first, or choose another target")
     in_parallel, umask = is_many or recursive, current_umask()

@@ -32,6 +32,7 @@ from dfs.sync.patterns import EVERYTHING, Rules
 from dfs.sync.put import PutOptions, put_file, put_stream, put_tree
 from dfs.sync.sources import opened_source, with_growing_hint
 from dfs.sync.walk import local_sizes
+from dfs.system import presence
 from dfs.system.console import expand_wildcards
 from dfs.system.directories import with_slashes
 from dfs.system.file_names import LongPath
@@ -135,7 +136,7 @@ def _put(
             has_name = name not in ("", ".", "..")
             own = path_rules.join(target, name) if is_directory and has_name else target
             with run.catch():
-                if not LongPath(source).is_dir():
+                if not presence.is_dir(LongPath(source)):
                     if names.take(own, str(LongPath(source).absolute())):
                         run.do(source, partial(put_file, run, LongPath(source), own, options, exists))
                 elif recursive:
@@ -185,7 +186,7 @@ def _sizes(sources: tuple[str, ...], rules: Rules | None = None) -> Iterator[int
     """Yield the sizes of the files to upload, for the progress bar. `rules` is None unless the upload is recursive."""
     for source in map(LongPath, sources):
         with contextlib.suppress(OSError):  # the upload itself reports the error
-            if not source.is_dir():
+            if not presence.is_dir(source):
                 yield source.stat().st_size
             elif rules is not None:
                 yield from local_sizes(source, rules)
@@ -199,7 +200,7 @@ def _put_target(
     The last value is None if existence has not been checked.
     """
     path = cli.resolve(typed)
-    needs_directory = len(sources) > 1 or (typed.endswith("/") and not LongPath(sources[0]).is_dir())
+    needs_directory = len(sources) > 1 or (typed.endswith("/") and not presence.is_dir(LongPath(sources[0])))
     if is_exact and not needs_directory:
         return path, False, None
     is_directory: bool | None = None
@@ -264,9 +265,9 @@ def append_command(cli: Cli, paths: tuple[str, ...], no_create: bool, lines: boo
                     add(sys.stdin.buffer)
                     continue
                 path = LongPath(source)
-                if path.is_dir():
+                if presence.is_dir(path):
                     raise LocalError(f"{source!r} is a directory; append takes files")
-                if path.exists() and (lines or not path.is_file()):
+                if presence.exists(path) and (lines or not presence.is_file(path)):
                     with path.open("rb") as stream:
                         add(stream)
                     continue

@@ -16,6 +16,7 @@ from dfs import config as configuration
 from dfs.client.settings import Settings
 from dfs.errors import ConfigError
 from dfs.paths import configured_path
+from dfs.system import presence
 from dfs.system.host import IS_LINUX
 
 if TYPE_CHECKING:
@@ -86,7 +87,7 @@ def no_cluster() -> ConfigError:
     if not IS_LINUX:
         return ConfigError("no cluster is known; run `dfs login FILE` with a key file, or see `dfs help connect`")
     directory = configuration.SYSTEM_CONFIG.parent
-    is_closed = directory.is_dir() and not os.access(directory, os.X_OK)
+    is_closed = presence.is_dir(directory) and not os.access(directory, os.X_OK)
     more = f"; this machine has a cluster in {directory}, which only its owner and group may read" if is_closed else ""
     return ConfigError(f"{NO_CLUSTER}{more}")
 

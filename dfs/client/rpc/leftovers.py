@@ -15,6 +15,7 @@ from dfs.errors import ConfigError
 from dfs.net.security.secret_file import Secret, parse_secrets
 from dfs.rules.formatting import shell_quote
 from dfs.runtime.log import get_logger
+from dfs.system import presence
 
 log = get_logger(__name__)
 
@@ -97,6 +98,6 @@ def _secrets(config: ClusterConfig) -> tuple[Secret, ...]:
     """Return the secrets of a cluster.ini, or none if they cannot be read."""
     path = config.secret_file
     try:
-        return parse_secrets(path.read_bytes(), path) if path.is_file() else ()
+        return parse_secrets(path.read_bytes(), path) if presence.is_file(path) else ()
     except OSError, ConfigError:
         return ()

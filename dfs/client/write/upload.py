@@ -33,6 +33,7 @@ from dfs.rules.formatting import shell_quote, size_text
 from dfs.rules.ids import ChunkHandle, ServerId, SessionId
 from dfs.runtime.clock import random_fraction, running_s
 from dfs.runtime.log import get_logger
+from dfs.system import presence
 
 T = TypeVar("T", bound=m.Message)
 Commit = m.CommitFile | m.AppendExtents | m.WriteRange  # the mutations that add stored chunks to a file
@@ -145,7 +146,12 @@ class Upload(Caller):
                     chunks, holes = self._chunks(source, commit.path, allocator, check, meter, sparse=sparse)
                     return self.finish(commit, chunks, holes)
             except errors.Conflict as error:  # the client was suspended or partitioned for minutes
-                if is_last or GIVEN_UP not in error.details or not isinstance(source, Path) or not source.is_file():
+                if (
+                    is_last
+                    or GIVEN_UP not in error.details
+                    or not isinstance(source, Path)
+                    or not presence.is_file(source)
+                ):
                     raise
                 log.warning("put_given_up", path=commit.path, effect="the bytes are stored again")
                 meter.restart()

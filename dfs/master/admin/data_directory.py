@@ -21,6 +21,7 @@ from dfs.raft.storage.journal import Journal, disk_error
 from dfs.raft.storage.offline import DRAFT, LogEnd, keep_stopped, read_data_dir, require_stopped
 from dfs.raft.storage.origin import Origin, digest_of, save_origin
 from dfs.runtime.data_mounts import NEW_DISK_FILE
+from dfs.system import presence
 from dfs.system.files import sync_directory
 
 NOTHING = b"\x01"  # a log entry without commands
@@ -54,7 +55,7 @@ def check_empty(data_dir: Path, name: str) -> None:
 
 def _names_in(data_dir: Path) -> list[str]:
     try:
-        names = [path.name for path in data_dir.iterdir()] if data_dir.exists() else []
+        names = [path.name for path in data_dir.iterdir()] if presence.exists(data_dir) else []
     except OSError as error:
         raise disk_error(error, data_dir, "listing the data directory") from error
     return foreign_names(names)
@@ -83,7 +84,7 @@ def needs_restore(state: MasterState, data_dir: Path, name: str, *, replaces: bo
 def create_data_dir(data_dir: Path) -> None:
     """Create a data directory if it is missing, so that `keep_stopped` can lock it."""
     try:
-        if not data_dir.exists():
+        if not presence.exists(data_dir):
             _make_directory(data_dir)
     except OSError as error:
         raise disk_error(error, data_dir, "creating the data directory") from error
@@ -101,9 +102,9 @@ def replace_state(state: MasterState, data_dir: Path, name: str, source: str = "
         try:
             _write_draft(state, draft, name, source)
             with keep_stopped(data_dir):  # a master of an earlier release may have created raft/lock in the meantime
-                if directory.exists():
+                if presence.exists(directory):
                     names = (data_dir / f"{RAFT_DIRECTORY}.replaced.{number}" for number in count(1))
-                    kept = directory.rename(next(path for path in names if not path.exists()))
+                    kept = directory.rename(next(path for path in names if not presence.exists(path)))
                 draft.rename(directory)
             sync_directory(data_dir)
         except OSError as error:
@@ -140,7 +141,7 @@ def _write_draft(state: MasterState, draft: Path, name: str, source: str) -> Non
 
 
 def _make_directory(path: Path) -> None:
-    if not path.parent.exists():
+    if not presence.exists(path.parent):
         _make_directory(path.parent)
     path.mkdir(mode=0o700)
     _inherit_owner(path.parent, [path])

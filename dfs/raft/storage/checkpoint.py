@@ -32,6 +32,7 @@ from dfs.raft.storage.forks import EXIT_NOT_OS, check_parent, fork_child, while_
 from dfs.raft.storage.journal import CHECKPOINTS
 from dfs.rules.checksum import crc32c
 from dfs.runtime.log import get_logger
+from dfs.system import presence
 from dfs.system.files import make_directory, sync_directory
 
 MAGIC = b"DFScp\r\n\x01"  # the last byte is the format version
@@ -164,7 +165,7 @@ class CheckpointDirectory:
         self.root = directory
         self.fsync = fsync
         make_directory(directory)
-        for leftover in directory.glob("*.tmp"):
+        for leftover in presence.matching(directory, "*.tmp"):
             leftover.unlink()
 
     def path(self, index: int) -> Path:
@@ -235,7 +236,7 @@ class CheckpointWriter:
         try:
             found, status = os.waitpid(self._child, os.WNOHANG)
         except ChildProcessError:  # the child was reaped elsewhere; it succeeded if the file exists
-            found, status = self._child, 0 if self._directory.path(self.index).exists() else 1
+            found, status = self._child, 0 if presence.exists(self._directory.path(self.index)) else 1
         if not found:
             if time.monotonic() > self._deadline_s:
                 self.stop()

@@ -41,6 +41,7 @@ from dfs.raft.storage.records import (
 )
 from dfs.runtime.log import get_logger
 from dfs.runtime.metrics import Histogram
+from dfs.system import presence
 from dfs.system.files import Sync, make_directory, replace_file, sync_directory
 
 SEGMENT_SIZE = 8 * 1024 * 1024  # bytes; preallocated and zero-filled, so that fdatasync need not write metadata
@@ -182,7 +183,7 @@ class Journal:
 
     def _load(self) -> int:
         """Replay all segments and return the end offset of the last one."""
-        numbers = sorted(int(path.stem) for path in self.directory.glob(records.SEGMENT_GLOB))
+        numbers = sorted(int(path.stem) for path in presence.matching(self.directory, records.SEGMENT_GLOB))
         heads = [self._load_head(number) for number in numbers]
         self.format = max((head.version for head in heads), default=FORMAT_FIRST)
         self._segment_info = {
@@ -549,7 +550,7 @@ class Journal:
         if preparer is not None:
             preparer.join()
         spare = self.directory / _SPARE
-        if preparer is None or not spare.exists():
+        if preparer is None or not presence.exists(spare):
             self._fill_spare(may_be_short=is_disk_full)
         version, (term, vote) = self.format, self._written_vote
         start = records.encode_head(number, previous_end, self._salt, self._name, version)

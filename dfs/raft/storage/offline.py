@@ -19,6 +19,7 @@ from dfs.raft.storage.checkpoint import open_checkpoint, read_pieces, verify_che
 from dfs.raft.storage.journal import disk_error
 from dfs.raft.storage.origin import Origin, load_origin
 from dfs.raft.storage.records import SEGMENT_GLOB, Replay, parse_head
+from dfs.system import presence
 from dfs.system.descriptors import lock_file
 from dfs.system.files import opened_fd
 
@@ -40,7 +41,7 @@ def read_data_dir(data_dir: Path, machine: StateMachine, *, is_own: bool = False
     `is_own` means that the caller is that master.
     """
     directory = _raft_directory(data_dir)
-    if not (directory / "log").is_dir():
+    if not presence.is_dir(directory / "log"):
         raise NotFound(f"{data_dir} is not the data directory of a master: it has no raft/log")
     try:
         with contextlib.nullcontext() if is_own else _locked(directory):
@@ -79,7 +80,7 @@ def keep_stopped(data_dir: Path) -> Iterator[None]:
     """
     with contextlib.ExitStack() as stack:
         try:
-            if data_dir.is_dir():
+            if presence.is_dir(data_dir):
                 with contextlib.suppress(BlockingIOError):  # flock(1), or a master that is about to lock raft/lock
                     lock_file(stack.enter_context(opened_fd(data_dir, os.O_RDONLY)), is_shared=True)
             stack.enter_context(_locked(data_dir / "raft"))
@@ -92,25 +93,24 @@ def keep_stopped(data_dir: Path) -> Iterator[None]:
 
 def _raft_directory(path: Path) -> Path:
     """Return the `raft` directory of a data directory, or `path` itself if it is one that was set aside."""
-    return path if (path / "log").is_dir() and not (path / "raft").exists() else path / "raft"
+    return path if presence.is_dir(path / "log") and not presence.exists(path / "raft") else path / "raft"
 
 
 def read_configuration(directory: Path) -> Configuration:
     """Return the latest configuration in a `raft` directory without changing it; version 0 if there is none."""
     history, index, stored = ConfigurationHistory(Configuration(0, ())), 0, None
-    checkpoints = directory / "checkpoints"
-    if checkpoints.exists() and (found := sorted(checkpoints.glob("checkpoint-*.dfs"), key=str)):
+    if found := presence.matching(directory / "checkpoints", "checkpoint-*.dfs"):
         head, pieces = open_checkpoint(found[-1])
         pieces.close()
         index, stored = head.index, head.configuration
-    history.load(index, stored, _read_log(directory / "log").entries if (directory / "log").exists() else ())
+    history.load(index, stored, _read_log(directory / "log").entries if presence.exists(directory / "log") else ())
     return history.latest
 
 
 @contextlib.contextmanager
 def _locked(directory: Path) -> Iterator[None]:
     """Hold the shared lock, for which a starting master waits. A copied directory may lack the lock file."""
-    if not (directory / "lock").exists():
+    if not presence.exists(directory / "lock"):
         yield
         return
     fd = os.open(directory / "lock", os.O_RDONLY)
@@ -124,7 +124,7 @@ def _locked(directory: Path) -> Iterator[None]:
 
 
 def _read_log(directory: Path) -> Replay:
-    contents = [(path, path.read_bytes()) for path in sorted(directory.glob(SEGMENT_GLOB), key=str)]
+    contents = [(path, path.read_bytes()) for path in presence.matching(directory, SEGMENT_GLOB)]
     heads = [parse_head(data) for _, data in contents]
     replay = Replay()
     for (path, data), head, following in zip_longest(contents, heads, heads[1:]):
@@ -137,7 +137,7 @@ def _read_log(directory: Path) -> Replay:
 
 
 def _replay(checkpoints: Path, replay: Replay, machine: StateMachine) -> LogEnd:
-    newest = max(checkpoints.glob("checkpoint-*.dfs"), default=None)
+    newest = max(presence.matching(checkpoints, "checkpoint-*.dfs"), default=None)
     end = LogEnd(0, 0)
     if newest is not None:
         head = verify_checkpoint(newest)

@@ -31,6 +31,7 @@ import msgspec
 from dfs.errors import StorageCorrupt
 from dfs.raft.entry import Entry
 from dfs.rules.checksum import crc32c
+from dfs.system import presence
 from dfs.system.file_handle import file_handle
 
 MAGIC = b"dRj1"
@@ -296,7 +297,7 @@ def is_copy(directory: Path, *, fsync: bool) -> bool:
     an original.
     """
     infos = read_segment_info(directory)
-    paths = sorted(directory.glob(SEGMENT_GLOB), key=str) if directory.exists() else []
+    paths = presence.matching(directory, SEGMENT_GLOB)
     verdict = False
     for path in reversed(paths if infos else []):
         info = infos.get(int(path.stem))

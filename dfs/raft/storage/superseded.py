@@ -8,6 +8,7 @@ from typing import Final
 
 from dfs.raft.storage import origin
 from dfs.raft.storage.records import SEGMENT_GLOB
+from dfs.system import presence
 from dfs.system.files import make_directory, sync_directory, sync_files
 
 PREFIX: Final = "raft.superseded."
@@ -21,15 +22,19 @@ def keep_superseded(directory: Path, *, fsync: bool) -> Path:
     """
     draft = directory / _DRAFT
     shutil.rmtree(draft, ignore_errors=True)
-    *closed, active = sorted((directory / "log").glob(SEGMENT_GLOB))
+    *closed, active = presence.matching(directory / "log", SEGMENT_GLOB)
     for part in ("log", "checkpoints"):
         make_directory(draft / part)
-    for path in (*closed, *directory.glob("checkpoints/checkpoint-*.dfs"), *directory.glob(origin.FILE)):
+    for path in (
+        *closed,
+        *presence.matching(directory / "checkpoints", "checkpoint-*.dfs"),
+        *presence.matching(directory, origin.FILE),
+    ):
         _link_or_copy(path, draft / path.relative_to(directory))
     shutil.copyfile(active, draft / "log" / active.name)
     for part in ("log", "checkpoints", "") if fsync else ():
         sync_files(draft / part)
-    kept = next(path for number in count(1) if not (path := directory.parent / f"{PREFIX}{number}").exists())
+    kept = next(path for number in count(1) if not presence.exists(path := directory.parent / f"{PREFIX}{number}"))
     draft.rename(kept)
     if fsync:
         sync_directory(directory.parent)

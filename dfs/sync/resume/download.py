@@ -29,7 +29,7 @@ from dfs.sync.resume import leftovers
 from dfs.sync.resume.comparison import compare
 from dfs.sync.resume.progress import RESUMABLE_SIZE_MIN, FileProgress, gaps, is_interruption
 from dfs.sync.transfer import Transfer
-from dfs.system import descriptors
+from dfs.system import descriptors, presence
 from dfs.system.files import PUBLIC_MODE
 from dfs.system.new_files import link_unnamed
 
@@ -73,7 +73,7 @@ def _download_resumably(transfer: Transfer, path: str, target: Path, *, overwrit
 
 def _partial_mode(target: Path, source: FileStatus | None) -> int:
     """Return the mode of a partial file, which is private if it gets the mode of its source or target later."""
-    replaces = target.is_file() and not target.is_symlink()
+    replaces = presence.is_file(target) and not presence.is_symlink(target)
     return 0o600 if replaces or (source is not None and source.mode) else PUBLIC_MODE
 
 

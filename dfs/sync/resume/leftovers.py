@@ -14,6 +14,7 @@ from typing import Final
 import platformdirs
 
 from dfs.rules.partial_names import KEPT_S, is_partial_file
+from dfs.system import presence
 from dfs.system.descriptors import NO_FOLLOW, lock_file, remove
 from dfs.system.file_names import LongPath
 from dfs.system.files import opened_fd
@@ -47,7 +48,7 @@ def remove_expired() -> None:
 def _remove(path: Path, since_s: float) -> bool:
     """Remove a partial file unless it is in use or recent, and return whether its record is obsolete."""
     if not is_partial_file(path.name) or not os.path.lexists(path):
-        return path.parent.exists()
+        return presence.exists(path.parent)
     with opened_fd(path, os.O_RDWR | NO_FOLLOW) as fd:
         lock_file(fd)
         if is_expired := os.fstat(fd).st_mtime < since_s:

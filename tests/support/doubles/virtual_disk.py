@@ -7,9 +7,9 @@ nothing that it had passed to the kernel.
 """
 
 import errno
-import fnmatch
 import os
 import random
+import stat
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from types import SimpleNamespace, TracebackType
@@ -278,12 +278,13 @@ class VirtualPath:
             self.disk.is_directory(self.dirname) and self.name in self.disk.directory(self.dirname).live
         )
 
-    def glob(self, pattern: str) -> Iterator[VirtualPath]:
-        names = sorted(self.disk.directory(str(self)).live)
-        return iter([self / name for name in names if fnmatch.fnmatchcase(name, pattern)])
+    def iterdir(self) -> Iterator[VirtualPath]:
+        return iter([self / name for name in self.disk.directory(str(self)).live])
 
     def stat(self) -> SimpleNamespace:
-        return SimpleNamespace(st_size=len(self.disk.inode(self).live))
+        if self.disk.is_directory(str(self)):
+            return SimpleNamespace(st_mode=stat.S_IFDIR)
+        return SimpleNamespace(st_mode=stat.S_IFREG, st_size=len(self.disk.inode(self).live))
 
     def read_bytes(self) -> bytes:
         return bytes(self.disk.inode(self).live)
