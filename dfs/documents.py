@@ -5,7 +5,7 @@ Their keys are stable.
 
 import stat
 from collections.abc import Container, Sequence
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final
 
 from dfs.paths import decode_name
 from dfs.rules.formatting import utc_time
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from dfs.net.parts import FileStatus, QuotaStatus, SnapshotStatus, TrashEntry
     from dfs.net.security.access_key import AccessKey
 
-Json: TypeAlias = dict[str, Any]
+type Json = dict[str, Any]
 
 _TYPES: Final = {
     stat.S_IFLNK: "link",

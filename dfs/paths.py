@@ -17,11 +17,10 @@ import os
 import re
 from os import PathLike
 from pathlib import Path
-from typing import TypeAlias
 
 from dfs.errors import InvalidName
 
-AnyPath: TypeAlias = str | bytes | PathLike[str]  # the types that callers may pass; stored paths are `str`
+type AnyPath = str | bytes | PathLike[str]  # the types that callers may pass; stored paths are `str`
 
 NAME_SIZE_MAX = 255  # bytes of UTF-8 in one component, as in POSIX
 PATH_SIZE_MAX = 4096  # bytes of UTF-8 in a whole path

@@ -19,7 +19,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
-from typing import Final, TypeVar
+from typing import Final
 
 from bench.harness.network import Host, enter
 from bench.harness.signals import signals_blocked
@@ -35,8 +35,6 @@ DESTINATION: Final = slice(26, 30)  # the IPv4 address, after that header
 _TUNSETIFF, _TUNSETOFFLOAD = 0x400454CA, 0x400454D0  # linux/if_tun.h
 _FLAGS: Final = 0x0001 | 0x1000 | 0x4000  # IFF_TUN, IFF_NO_PI, IFF_VNET_HDR
 _OFFLOADS: Final = 0x1 | 0x2  # TUN_F_CSUM, TUN_F_TSO4
-
-T = TypeVar("T")
 
 
 @contextmanager
@@ -74,7 +72,7 @@ def round_trip_s(source: Host, target: Host) -> float:
     return statistics.median(times)
 
 
-def _inside(host: Host, create: Callable[[], T]) -> T:
+def _inside[T](host: Host, create: Callable[[], T]) -> T:
     """Create a socket or a device in the namespace of a host."""
     with ThreadPoolExecutor(1, initializer=enter, initargs=(host.namespace,)) as thread:
         return thread.submit(create).result()

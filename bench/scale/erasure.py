@@ -55,7 +55,7 @@ WAIT_S: Final = 300.0  # for a conversion
 QUIET_S: Final = 6.0  # disk usage is final once it has not changed for longer than the interval of volume compaction
 CLUSTER_SETTINGS: Final = {**SETTINGS, "erasure_rate": "0", "compaction_interval": "2 s", "repair_after": "1 h"}
 
-Figures = Generator[tuple[str, float], None, None]
+Figures = Generator[tuple[str, float]]
 
 
 class Span(NamedTuple):

@@ -18,7 +18,6 @@ import asyncio
 import sys
 import time
 from collections.abc import Awaitable
-from typing import TypeVar
 
 from bench.harness.machine import noise_checked
 from dfs.master.daemon import settle_memory
@@ -34,7 +33,6 @@ CHUNKS_PER_FILE = 50
 ALLOCATIONS = 2000
 STEADY_S = 10
 REPAIR_MAX_S = 600
-T = TypeVar("T")
 
 
 class TimedMaster(MasterTrio):
@@ -42,7 +40,7 @@ class TimedMaster(MasterTrio):
 
     cpu_s = 0.0
 
-    async def timed(self, work: Awaitable[T]) -> T:
+    async def timed[T](self, work: Awaitable[T]) -> T:
         begun_s = time.thread_time()
         try:
             return await work

@@ -12,7 +12,6 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TypeVar
 
 from dfs import errors
 from dfs.chunk.erasure.codec import codec_error
@@ -274,8 +273,6 @@ REPLY_TIMEOUT_S = 3.0  # for a heartbeat; also how long a hung leader can block 
 _NOT_THE_LEADER = (errors.NotLeader, errors.NoQuorum)
 _NOT_REACHED = (errors.AuthenticationFailed, errors.ConnectionFailed, errors.DeadlineExceeded, errors.ProtocolError)
 
-MessageT = TypeVar("MessageT", bound=m.Message)
-
 
 @dataclass(frozen=True, slots=True)
 class Acknowledged:
@@ -300,7 +297,7 @@ class LeaderConnection:
         self._is_closed = False
         self.acknowledged: Acknowledged | None = None  # the last heartbeat
 
-    def call(
+    def call[MessageT: m.Message](
         self, message: m.Message, reply_type: type[MessageT], reply_timeout_s: float = REPLY_TIMEOUT_S
     ) -> MessageT:
         """Send a request to the leader and return its reply, or raise its error.

@@ -10,7 +10,7 @@ import sys
 import traceback
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 import click
 
@@ -28,7 +28,6 @@ from dfs.system.descriptors import open_file
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
-F = TypeVar("F", bound=Callable[..., Any])
 
 SIMILARITY_MIN: Final = 0.6  # minimum similarity (1.0 = identical) for suggesting a command
 SECTIONS_KEY: Final = "dfs.sections"  # in `Context.meta`: replaces the sections of the command list
@@ -78,7 +77,7 @@ def global_options(*, hidden: bool) -> list[click.Parameter]:
     ]
 
 
-def json_option(function: F) -> F:
+def json_option[F: Callable[..., Any]](function: F) -> F:
     """Add --json; its parameter `as_json` is also true if the `output` setting is json."""
 
     def is_wanted(ctx: click.Context, _parameter: click.Parameter, value: bool) -> bool:
@@ -87,14 +86,14 @@ def json_option(function: F) -> F:
     return click.option("--json", "as_json", is_flag=True, callback=is_wanted, help="Print JSON.")(function)
 
 
-def stale_option(function: F) -> F:
+def stale_option[F: Callable[..., Any]](function: F) -> F:
     """Add --stale, which lets a read-only command accept stale metadata."""
     text = "Accept metadata up to SECONDS old; works without a leader."
     option = partial(click.option, type=Seconds(0, 86400), metavar="SECONDS", help=text)
     return option("--stale", "stale_s", callback=_store_in_context, expose_value=False)(function)
 
 
-def human_option(function: F) -> F:
+def human_option[F: Callable[..., Any]](function: F) -> F:
     return click.option("-h", "--human", is_flag=True, help="Print human-readable sizes, such as 1.5K or 12M.")(
         function
     )

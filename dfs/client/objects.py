@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from stat import S_ISDIR, S_ISREG
-from typing import Final, NamedTuple, TypeAlias, TypeVar
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -43,9 +43,7 @@ from dfs.runtime.clock import Deadline
 
 __all__ = ["ABSENT", "FileRange", "KeyPage", "KeyVersion", "ObjectTree", "VersionPage"]
 
-T = TypeVar("T", bound=m.Message)
-PageT = TypeVar("PageT", bound=m.ListObjectsReply)
-_Test: TypeAlias = Callable[[str, str, FileStatus], bool]
+type _Test = Callable[[str, str, FileStatus], bool]
 SEALS_MAX: Final = 8  # concurrent requests to seal the files of a listing
 SEAL_WAIT_S: Final = 10.0  # per page of a listing; well below the read timeout of S3 clients
 
@@ -146,7 +144,7 @@ class ObjectTree:
             raise _missing(path)
         return reply
 
-    def _look(self, request: m.Stat | m.ListObjects, reply: type[T]) -> T:
+    def _look[T: m.Message](self, request: m.Stat | m.ListObjects, reply: type[T]) -> T:
         return (
             self._core.look(request, reply)
             if request.stale_ms == self._core.stale_ms
@@ -253,7 +251,7 @@ class ObjectTree:
         if not self._core.has_feature_level(LEVEL_VERSIONS):
             raise versions_unsupported()
 
-    def _sealed_page(self, request: m.ListObjects, kind: type[PageT]) -> PageT:
+    def _sealed_page[PageT: m.ListObjectsReply](self, request: m.ListObjects, kind: type[PageT]) -> PageT:
         """Return a page of a listing, after sealing the open tails of its files.
 
         A file whose tail cannot be sealed in time is listed without it, so that it does not hide the other keys.

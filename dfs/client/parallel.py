@@ -6,7 +6,6 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
-from typing import TypeVar
 
 from dfs.client.rpc.connections import ForkGuard
 from dfs.errors import Overloaded
@@ -15,9 +14,6 @@ from dfs.runtime.clock import Deadline
 from dfs.system.signals import result_of
 
 ABANDON_WAIT_S = 5.0  # for the threads of an abandoned transfer, which exit as soon as they see the cancellation
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 
 class CancelledTransfer(Exception):
@@ -114,9 +110,9 @@ def _no_thread(error: RuntimeError) -> Overloaded:
     return Overloaded(f"cannot start more threads ({error}); raise the user's process limit (ulimit -u)")
 
 
-def in_order(
+def in_order[T, R](
     work: Callable[[T], R], items: Iterable[T], cancellation: Cancellation, *, workers: int, window: int
-) -> Generator[R, None, None]:
+) -> Generator[R]:
     """Yield `work(item)` for each item in order, using up to `workers` threads and at most `window` items ahead.
 
     A single item runs on the calling thread. If one item fails, the others are cancelled and joined before the error
@@ -169,7 +165,7 @@ def _join_with_timeout(threads: list[threading.Thread]) -> None:
             thread.join(deadline.remaining_s())
 
 
-def _drained(head: deque[T], rest: Iterator[T]) -> Iterator[T]:
+def _drained[T](head: deque[T], rest: Iterator[T]) -> Iterator[T]:
     """Yield all items without retaining references, because an item may hold a whole chunk in memory."""
     while head:
         yield head.popleft()

@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from dfs.config.constraints import ANY_ADDRESS, check_cluster, check_nodes, risks
 from dfs.config.settings import DISK_RATES, ChunkServerConfig, ClusterConfig, MasterConfig
@@ -47,8 +47,6 @@ _SUSPICIOUS_PATHS: Final = {  # also suspicious, but in use by some clusters: ac
 _EVERY_ADDRESS: Final = re.compile(r"[0:]+|0+(?:\.0+)*")  # 0, 00.0.0.0, 0:0:0:0:0:0:0:0
 _THOUSANDS: Final = re.compile(r"([1-9]\d{0,2})\.(\d{3})(?=\D|$)(.*)", re.ASCII)
 _OCTAL: Final = re.compile(r"[\d.]*\b0+(?:[89]|[1-9]\d)[\d.]*", re.ASCII)  # resolvers read 010.0.0.1 as 8.0.0.1
-
-T = TypeVar("T")
 
 
 def parse_config(text: str, source: Path) -> ClusterConfig:
@@ -172,7 +170,7 @@ class _Reader:
                     raise ConfigError(f"{self._source}: [{section}] unknown key {key!r}{hint}")
                 self.unknown.append(f"[{section}] {key}")
 
-    def _get(self, section: str, key: str, parse: Callable[[str], T], default: T | None = None) -> T:
+    def _get[T](self, section: str, key: str, parse: Callable[[str], T], default: T | None = None) -> T:
         if not self._parser.has_option(section, key):
             if default is not None:
                 return default
@@ -182,7 +180,7 @@ class _Reader:
             text = _unquoted(text.translate(_WIDE_SPACES))
         return self._parse(section, key, text, parse)
 
-    def _parse(self, section: str, key: str, text: str, parse: Callable[[str], T]) -> T:
+    def _parse[T](self, section: str, key: str, text: str, parse: Callable[[str], T]) -> T:
         try:
             return parse(text)
         except ConfigError as error:

@@ -3,7 +3,7 @@
 import errno
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal, TypeVar, get_args
+from typing import Literal, get_args
 
 from dfs.config.values import GIB, MIB, did_you_mean
 from dfs.errors import ConfigError
@@ -156,10 +156,9 @@ def directory_reason(error: OSError) -> str:
     return reason
 
 
-NodeT = TypeVar("NodeT", MasterConfig, ChunkServerConfig)
-
-
-def _named(source: Path, kind: str, nodes: tuple[NodeT, ...], name: str) -> NodeT:
+def _named[NodeT: (MasterConfig, ChunkServerConfig)](
+    source: Path, kind: str, nodes: tuple[NodeT, ...], name: str
+) -> NodeT:
     for node in nodes:
         if node.name == name:
             return node

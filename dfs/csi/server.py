@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import grpc
 
@@ -18,8 +18,8 @@ from dfs.runtime.log import get_logger
 CALLS_MAX: Final = 128  # in progress; further ones wait
 STOP_S: Final = 5.0  # for the calls in progress
 MESSAGE_LENGTH_MAX: Final = 600  # characters; gRPC limits the size of a status after percent-encoding
-Fields: TypeAlias = dict[str, Any]
-Methods: TypeAlias = Mapping[str, Callable[[Any], Fields | None]]  # each takes a request and returns its response
+type Fields = dict[str, Any]
+type Methods = Mapping[str, Callable[[Any], Fields | None]]  # each takes a request and returns its response
 
 # The first match applies. Any other error is UNAVAILABLE, after which the caller cannot assume that nothing happened.
 _CODES: Final[tuple[tuple[type[Exception] | tuple[type[Exception], ...], grpc.StatusCode], ...]] = (

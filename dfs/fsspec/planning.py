@@ -9,7 +9,7 @@ import os
 import re
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final
 
 from fsspec.core import has_magic
 from fsspec.implementations.local import make_path_posix
@@ -26,7 +26,7 @@ from dfs.system.file_names import name_problem
 if TYPE_CHECKING:
     from fsspec import AbstractFileSystem
 
-Pairs: TypeAlias = list[tuple[str, str]]
+type Pairs = list[tuple[str, str]]
 _MASK: Final = "\ud800"  # a lone surrogate, which no cluster name contains
 _MASKED: Final = re.compile(f"{_MASK}([0-9a-f]+)")
 

@@ -5,13 +5,13 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import CancelledError, Future
-from typing import Any, Final, Self, TypeAlias
+from typing import Any, Final, Self
 
 from dfs.http.limits import Limits
 from dfs.http.messages import BodyIncomplete
 from dfs.http.protocol import Reception
 
-Receive: TypeAlias = Callable[[], Awaitable[Mapping[str, Any]]]
+type Receive = Callable[[], Awaitable[Mapping[str, Any]]]
 
 SMALL_BODY_SIZE: Final = 64 * 1024  # a body up to this size is received before its handler gets a thread
 FORM_TYPE: Final = "multipart/form-data"

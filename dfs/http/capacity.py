@@ -7,7 +7,7 @@ for a place among the slow responses. From then on it reads its content in separ
 import asyncio
 from collections.abc import Callable, Hashable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Final, TypeVar
+from typing import Final
 
 from dfs.http.limits import Limits
 from dfs.http.messages import ShareFull
@@ -15,8 +15,6 @@ from dfs.http.slots import Slots
 
 PATIENCE_S: Final = 0.5  # for the client to accept one piece, before its response gives up the slots
 BUSY_PATIENCE_S: Final = 0.1  # the same while other requests wait for them
-
-T = TypeVar("T")
 
 
 class Capacity:
@@ -71,13 +69,13 @@ class Holding:
         if self.share is not None:
             self._capacity.shares.release(self.share)
 
-    def start(self, work: Callable[[], T]) -> asyncio.Future[T]:
+    def start[T](self, work: Callable[[], T]) -> asyncio.Future[T]:
         """Run a blocking step of the response in a thread."""
         if self.has_slot:
             return asyncio.get_running_loop().run_in_executor(self._capacity.threads, work)
         return asyncio.ensure_future(self._run_without_slot(work))
 
-    async def _run_without_slot(self, work: Callable[[], T]) -> T:
+    async def _run_without_slot[T](self, work: Callable[[], T]) -> T:
         reads = self._capacity.slow_reads
         await reads.wait(None, self.share)  # its queue has room for every connection, and each read has a timeout
         try:

@@ -5,7 +5,7 @@ import secrets
 import time
 from collections.abc import Callable, Generator, Hashable, Iterator
 from dataclasses import dataclass, field
-from typing import Protocol, TypeAlias, runtime_checkable
+from typing import Protocol, runtime_checkable
 
 from dfs.http.pieces import Pieces
 
@@ -71,7 +71,7 @@ class Response:
 
     status: int = 200
     headers: dict[str, str] = field(default_factory=dict)
-    body: bytes | Pieces | Generator[bytes, None, None] = b""
+    body: bytes | Pieces | Generator[bytes] = b""
     on_sent: Callable[[int, bool], None] | None = None
 
 
@@ -87,7 +87,7 @@ class Application(Protocol):
     def close(self) -> None: ...
 
 
-Continuation: TypeAlias = Callable[[], Response]  # the rest of the work on a request, which needs a thread
+type Continuation = Callable[[], Response]  # the rest of the work on a request, which needs a thread
 
 
 @runtime_checkable
@@ -101,4 +101,4 @@ class AsyncApplication(Application, Protocol):
         """Do what is possible without blocking. This runs in the event loop, in place of `handle`."""
 
 
-ApplicationFactory: TypeAlias = Callable[[int], Application]  # takes the number of the worker; must be picklable
+type ApplicationFactory = Callable[[int], Application]  # takes the number of the worker; must be picklable

@@ -2,11 +2,10 @@
 
 from collections.abc import Sequence
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
-from typing import TypeAlias
 
 from dfs.errors import ConfigError
 
-Network: TypeAlias = IPv4Network | IPv6Network
+type Network = IPv4Network | IPv6Network
 
 
 def parse_proxies(texts: Sequence[str]) -> tuple[Network, ...]:

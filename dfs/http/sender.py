@@ -5,7 +5,7 @@ import time
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from dfs.http.capacity import Holding
 from dfs.http.messages import Request, Response
@@ -14,9 +14,9 @@ from dfs.http.protocol import Reception
 from dfs.runtime.clock import Deadline
 from dfs.runtime.log import get_logger
 
-Send: TypeAlias = Callable[[dict[str, Any]], Awaitable[None]]
-Stream: TypeAlias = Pieces | Generator[bytes, None, None]
-Piece: TypeAlias = bytes | memoryview
+type Send = Callable[[dict[str, Any]], Awaitable[None]]
+type Stream = Pieces | Generator[bytes]
+type Piece = bytes | memoryview
 
 SEND_SIZE: Final = 256 * 1024  # bytes per write
 SLOW_SEND_SIZE: Final = 64 * 1024  # the same until the client keeps up; each buffer of TLS grows to a multiple of it

@@ -7,7 +7,6 @@ class also needs an entry in `Master.components`.
 import random
 from collections.abc import Callable
 from functools import partial
-from typing import TypeAlias
 from zlib import crc32
 
 from dfs.config import ClusterConfig
@@ -92,7 +91,7 @@ from dfs.runtime.clock import SYSTEM_CLOCK, Clock
 from dfs.runtime.log import get_logger
 
 # Returns an unstarted log that applies commands to the state and reports each change of leadership to the callback.
-OpenLog: TypeAlias = Callable[[MasterState, Callable[[bool], None]], ReplicatedLog]
+type OpenLog = Callable[[MasterState, Callable[[bool], None]], ReplicatedLog]
 
 log = get_logger(__name__)
 

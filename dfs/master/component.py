@@ -5,16 +5,16 @@
 
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, Protocol, TypeAlias
+from typing import Any, NamedTuple, Protocol
 
 from dfs.master.state.tree.key_trash import EarlyExpiry
 from dfs.net.aio.server import RequestContext
 from dfs.net.messages import KeyRecord, Message
 
-Handler: TypeAlias = Callable[[Any, RequestContext], Awaitable[Message]]
-Read: TypeAlias = Callable[[Any], Message]
-KeyRead: TypeAlias = Callable[[KeyRecord, Any], Message]
-Routine: TypeAlias = Callable[[], Coroutine[Any, Any, None]]
+type Handler = Callable[[Any, RequestContext], Awaitable[Message]]
+type Read = Callable[[Any], Message]
+type KeyRead = Callable[[KeyRecord, Any], Message]
+type Routine = Callable[[], Coroutine[Any, Any, None]]
 
 
 class BackgroundTask(Protocol):

@@ -7,7 +7,7 @@ enough. A mutation message is itself the log command, and its result is stored i
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from dfs.errors import DfsError, ProtocolError
 from dfs.master.component import Component, Handler, Interceptor, KeyRead, Read
@@ -20,8 +20,6 @@ from dfs.net import messages as m
 from dfs.net.aio.server import FastPath, RequestContext
 
 FAST_PATH_READS: Final = (m.Stat, m.Locate)  # the most frequent client requests
-
-T = TypeVar("T")
 
 
 class Dispatcher:
@@ -84,7 +82,7 @@ class Dispatcher:
         return reply
 
 
-def _table(items: Iterable[tuple[type[m.Message], T]]) -> dict[type[m.Message], T]:
+def _table[T](items: Iterable[tuple[type[m.Message], T]]) -> dict[type[m.Message], T]:
     table: dict[type[m.Message], T] = {}
     for kind, handler in items:
         assert kind not in table, f"{kind.__name__} has two handlers"

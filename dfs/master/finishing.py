@@ -1,13 +1,12 @@
 """Post-processes the reply to a request, without a task if its handler needed none."""
 
 from collections.abc import Awaitable, Callable
-from typing import TypeAlias
 
 from dfs.errors import DfsError, InternalError, OutcomeUnknown
 from dfs.net import messages as m
 from dfs.net.aio.server import DirectFuture
 
-Finish: TypeAlias = Callable[[m.Message], m.Message]
+type Finish = Callable[[m.Message], m.Message]
 
 
 def finished_by(answer: Awaitable[m.Message], finish: Finish) -> Awaitable[m.Message]:

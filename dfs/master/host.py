@@ -2,14 +2,14 @@
 
 from collections.abc import Callable, Iterable
 from contextlib import AbstractAsyncContextManager
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from dfs.master.children import Child, fork_state, start_worker
 from dfs.master.connections import Connections
 from dfs.master.leadership import Leadership
 from dfs.net.security.auth import ClusterKey
 
-ChildBlock: TypeAlias = AbstractAsyncContextManager[Child]
+type ChildBlock = AbstractAsyncContextManager[Child]
 
 
 class Host(NamedTuple):

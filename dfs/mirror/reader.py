@@ -4,7 +4,7 @@ import threading
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -23,7 +23,6 @@ from dfs.rules.token_bucket import TokenBucket
 SLICE_SIZE_MAX: Final = 32 * 1024 * 1024  # bytes that are requested together
 SLICE_SIZE_MIN: Final = 16 * 1024
 SLICE_S: Final = 0.25  # under a bandwidth limit, a slice takes this long
-T = TypeVar("T")
 
 
 class SourceReader:
@@ -39,9 +38,7 @@ class SourceReader:
         self.received_size = 0
         self._has_lost_chunks = False  # after one timeout, chunks without a live replica fail at once
 
-    def read_files(
-        self, files: Mapping[str, FileStatus], cancellation: Cancellation
-    ) -> Generator[bytes | DfsError, None, None]:
+    def read_files(self, files: Mapping[str, FileStatus], cancellation: Cancellation) -> Generator[bytes | DfsError]:
         """Yield the content or the error of each of some small files, in order."""
 
         def locate(batch: Sequence[str]) -> m.LocateManyReply:
@@ -102,7 +99,9 @@ class SourceReader:
             raise
         return file
 
-    def _slices(self, items: Iterable[T], size_of: Callable[[T], int], cancellation: Cancellation) -> Iterator[list[T]]:
+    def _slices[T](
+        self, items: Iterable[T], size_of: Callable[[T], int], cancellation: Cancellation
+    ) -> Iterator[list[T]]:
         """Yield each group of items when the limit allows reading it, and count it afterwards."""
         for group in grouped(items, size_of, self.slice_size):
             size = sum(map(size_of, group))

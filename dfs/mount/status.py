@@ -3,7 +3,7 @@
 import os
 from collections.abc import Callable
 from operator import attrgetter
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from msgspec.structs import astuple, replace
 
@@ -17,7 +17,7 @@ GONE: Final = (errors.Conflict, errors.NotFound, errors.IsADirectory, errors.Not
 # The errors for data that the chunk servers cannot take, although the masters answer:
 NOT_STORED: Final = (errors.NotEnoughServers, errors.ChainBroken, errors.DiskFull)
 
-Revision: TypeAlias = tuple[int, int]  # revision and size, because record appends grow a file within one revision
+type Revision = tuple[int, int]  # revision and size, because record appends grow a file within one revision
 NO_REVISION: Final[Revision] = (0, 0)
 DIRTY_REVISION: Final[Revision] = (-1, 0)  # content that exists only on this mount
 SET_BACK_MIN_US: Final = 1_000_000  # a reset of the cluster time moves it back by several seconds at least

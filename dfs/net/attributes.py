@@ -9,7 +9,7 @@ The masters apply these rules to every change. A write-back mount applies them t
 import stat
 from collections.abc import Iterable
 from functools import lru_cache
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -35,7 +35,6 @@ LINK_SIZE_MAX: Final = 4095  # bytes, as in Linux
 XATTRS_SIZE_MAX: Final = 16 * 1024  # bytes of xattr names and values per file; the masters hold them in memory
 XATTR_NAME_MAX: Final = 255  # bytes, as in Linux
 XATTR_CREATE, XATTR_REPLACE = 1, 2  # flags of setxattr(2)
-CommandT = TypeVar("CommandT", bound=msgspec.Struct)
 
 
 class Attributes(msgspec.Struct, frozen=True, gc=False):
@@ -248,7 +247,7 @@ def _checked(number: int, what: str) -> int:
     return number
 
 
-def without_attributes(command: CommandT) -> CommandT:
+def without_attributes[CommandT: msgspec.Struct](command: CommandT) -> CommandT:
     """Return `command` in its feature level 1 form, in which new nodes get the default attributes."""
     changes: dict[str, Any] = {}
     if getattr(command, "attributes", None) is not None:
@@ -258,7 +257,7 @@ def without_attributes(command: CommandT) -> CommandT:
     return replace(command, **changes) if changes else command
 
 
-def without_nanoseconds(command: CommandT) -> CommandT:
+def without_nanoseconds[CommandT: msgspec.Struct](command: CommandT) -> CommandT:
     """Return `command` in its feature level 2 form: times have microseconds, and a write gets its commit time."""
     changes: dict[str, Any] = {}
     if getattr(command, "mtime_ns", 0):
@@ -270,7 +269,7 @@ def without_nanoseconds(command: CommandT) -> CommandT:
     return replace(command, **changes) if changes else command
 
 
-def without_stamps(command: CommandT) -> CommandT:
+def without_stamps[CommandT: msgspec.Struct](command: CommandT) -> CommandT:
     """Return `command` without its changes of version stamps, so that a program can copy all attributes of a file."""
     new: NewAttributes | None = getattr(command, "attributes", None)
     if new is not None and new.xattrs and any(name == STAMP_XATTR for name, _ in new.xattrs):

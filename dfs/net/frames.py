@@ -11,7 +11,6 @@ data that never comes.
 """
 
 import struct
-from typing import TypeVar
 
 import msgspec
 
@@ -29,8 +28,6 @@ _PREFIX = struct.Struct(_FIELDS.format + "I")
 PREFIX_SIZE = _PREFIX.size
 assert PREFIX_SIZE == 36
 TYPE_CODE = slice(6, 8)  # the type field within a prefix
-
-DataT = TypeVar("DataT", bytes, memoryview)
 
 
 class FrameHead(msgspec.Struct, frozen=True, gc=False):
@@ -85,7 +82,7 @@ def decode_prefix(prefix: Buffer) -> FrameHead:
     return FrameHead(type_code, request_id, timeout_ms, header, payload, header_crc)
 
 
-def whole_frame(data: DataT) -> tuple[int, int, int, int, DataT] | None:
+def whole_frame[DataT: (bytes, memoryview)](data: DataT) -> tuple[int, int, int, int, DataT] | None:
     """Return (type code, request ID, timeout_ms, payload size, header) of the frame at the start of `data`.
 
     This is the fast path for `decode_prefix` and `check_header`. It returns None if the header is incomplete or the

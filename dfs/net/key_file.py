@@ -13,7 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 from urllib.parse import quote, unquote
 
 from dfs import paths
@@ -35,8 +35,6 @@ EXPIRES_MAX_MS: Final = 253_402_300_799_000  # the end of the year 9999
 _HEADER: Final = "# dfs access key. Keep this file private. To use it, run: dfs login FILE"
 _SETTING: Final = re.compile(r"([A-Za-z_]{1,32})\s*=\s*(.*)")
 _GET_ANOTHER: Final = "copy it again, or ask the administrator for a new one (`dfs key rotate NAME`)"
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +70,7 @@ class KeyFile:
         """Parse the bytes of a key file; raise a `ConfigError` that names `source` and the cause."""
         values = _settings(data, source)
 
-        def get(name: str, convert: Callable[[str], T], wanted: str, default: str | None = None) -> T:
+        def get[T](name: str, convert: Callable[[str], T], wanted: str, default: str | None = None) -> T:
             text = values.get(name, default)
             if text is None:
                 raise _damaged(source, f"`{name}` is missing")

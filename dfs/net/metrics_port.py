@@ -18,7 +18,6 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Mapping
 from http import HTTPStatus
-from typing import TypeAlias
 
 from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
@@ -43,8 +42,8 @@ PAGE_AGE_MAX_S = 1.0
 PATH = "/metrics"
 CONTENT_TYPE_TEXT = "text/plain; charset=utf-8"  # of every other response
 NOT_SERVING = "this node is starting or stopping"
-Family: TypeAlias = Metric
-Labelled: TypeAlias = Mapping[tuple[str, ...], float]
+type Family = Metric
+type Labelled = Mapping[tuple[str, ...], float]
 
 log = get_logger(__name__)
 

@@ -10,12 +10,11 @@ from collections.abc import Callable
 from functools import lru_cache
 from importlib.machinery import PathFinder
 from importlib.util import find_spec, module_from_spec
-from typing import TypeAlias
 
 BLOCK_SIZE = 64 * 1024  # bytes covered by one CRC
 CRC_SIZE = 4  # bytes of one stored CRC
 
-Buffer: TypeAlias = bytes | bytearray | memoryview
+type Buffer = bytes | bytearray | memoryview
 
 
 def _load_crc32c() -> Callable[..., int]:

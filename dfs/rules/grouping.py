@@ -2,12 +2,9 @@
 
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def grouped(
+def grouped[T](
     items: Iterable[T], size_of: Callable[[T], int], size_max: int, count_max: int = sys.maxsize
 ) -> Iterator[list[T]]:
     """Yield groups that stay within both limits. An item that exceeds `size_max` is alone."""
@@ -24,7 +21,7 @@ def grouped(
         yield group
 
 
-def filled(
+def filled[T](
     items: Iterable[T], size_of: Callable[[T], int], size_min: int, count_max: int = sys.maxsize
 ) -> Iterator[list[T]]:
     """Yield each group as soon as it has `size_min` or `count_max`, before taking another item, and then the rest."""

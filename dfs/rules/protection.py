@@ -10,7 +10,7 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import combinations
-from typing import Final, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol
 
 from dfs.rules.addresses import RACK_UNSET, is_loopback
 from dfs.rules.erasure import UNREADABLE, Code, losses_tolerated
@@ -42,9 +42,6 @@ class Server(Protocol):
 
     @property
     def is_leaving(self) -> bool: ...
-
-
-ServerT = TypeVar("ServerT", bound=Server)
 
 
 class Location(NamedTuple):
@@ -86,7 +83,7 @@ class Layout:
 UNKNOWN_LAYOUT: Final = Layout({}, (), Topology())  # promises no failure domain
 
 
-def staying_servers(servers: Iterable[ServerT]) -> list[ServerT]:
+def staying_servers[ServerT: Server](servers: Iterable[ServerT]) -> list[ServerT]:
     """Return the servers that are not draining. A server that got a new ID with new disks counts once."""
     return list({server.address: server for server in servers if not server.is_leaving}.values())
 

@@ -10,7 +10,7 @@ import time
 import zlib
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Final, Literal, TypeAlias, get_args
+from typing import Final, Literal, get_args
 
 import msgspec
 
@@ -22,9 +22,9 @@ from dfs.http.messages import require_thread
 from dfs.net.messages import KeyRecord, KeyRights
 from dfs.net.parts import BUCKET_XATTRS, FileStatus, Kind, NewAttributes
 
-SettingKind: TypeAlias = Literal["policy", "cors", "lifecycle", "tagging"]
+SettingKind = Literal["policy", "cors", "lifecycle", "tagging"]
 # "suspended" has no content and no effect. It records that versioning was suspended without being enabled.
-StoredKind: TypeAlias = Literal[SettingKind, "suspended"]
+StoredKind = Literal[SettingKind, "suspended"]
 OWNER_RIGHTS: Final = KeyRights.READ | KeyRights.LIST | KeyRights.WRITE
 CACHE_AGE_MAX_S: Final = 1.0
 CACHED_MAX: Final = 1024  # buckets per worker
@@ -42,7 +42,7 @@ class Setting(msgspec.Struct, frozen=True, array_like=True):
     content: bytes
 
 
-SettingTable: TypeAlias = Mapping[StoredKind, Setting]
+type SettingTable = Mapping[StoredKind, Setting]
 
 
 def bucket_status(node: DfsClient, path: str) -> FileStatus:

@@ -11,7 +11,7 @@ local copy of a former twin. Wine, and Linux on FAT, ignore a rename that change
 import contextlib
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -34,7 +34,6 @@ from dfs.sync.plan import (
 from dfs.system.directories import is_link_target
 
 TIME_STEP_MS_MAX: Final = 2000  # FAT
-T = TypeVar("T")
 
 
 class SyncNames:
@@ -139,7 +138,7 @@ class SyncNames:
             return disk.has_links and is_link_target(encode_name(entry.link))
         return entry.type is Type.PIPE and disk.has_pipes
 
-    def respelled(self, directory: str, local: Mapping[str, T]) -> dict[str, T]:
+    def respelled[T](self, directory: str, local: Mapping[str, T]) -> dict[str, T]:
         """Return a later listing of a local directory with the names under which its entries were compared."""
         return _respelled(local, self._spellings.get(directory, {}))
 
@@ -170,5 +169,5 @@ class SyncNames:
         return local
 
 
-def _respelled(local: Mapping[str, T], spellings: Mapping[str, str | None]) -> dict[str, T]:
+def _respelled[T](local: Mapping[str, T], spellings: Mapping[str, str | None]) -> dict[str, T]:
     return {spelled: value for name, value in local.items() if (spelled := spellings.get(name, name)) is not None}

@@ -6,13 +6,13 @@ was cut short is never mistaken for a complete one.
 
 import socket
 import struct
-from typing import BinaryIO, Final, TypeAlias
+from typing import BinaryIO, Final
 
 from dfs.errors import DfsError, InternalError
 
 HEAD: Final = struct.Struct("<BI")
 DATA, FINISHED, FAILED = range(3)
-ChildFailed: TypeAlias = InternalError  # a child process of the master raised an exception or was killed
+ChildFailed = InternalError  # a child process of the master raised an exception or was killed
 
 
 def send_frame(connection: socket.socket, kind: int, data: bytes = b"") -> None:

@@ -7,17 +7,16 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent import futures
 from types import FrameType
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 ENDING: Final = (signal.SIGINT, signal.SIGTERM, signal.Signals["SIGBREAK" if sys.platform == "win32" else "SIGHUP"])
 # How long one wait of the main thread may take. On Windows, Ctrl-C is noticed only between waits.
 WAIT_SLICE_S: Final = 0.2 if sys.platform == "win32" else None
 
-T = TypeVar("T")
 
 if sys.platform == "win32":
 
-    def result_of(future: futures.Future[T]) -> T:
+    def result_of[T](future: futures.Future[T]) -> T:
         """Wait for the result of a future, and notice Ctrl-C meanwhile."""
         while not future.done():
             futures.wait([future], WAIT_SLICE_S)

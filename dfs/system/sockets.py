@@ -12,7 +12,7 @@ import socket
 import struct
 import sys
 from collections.abc import Callable, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 RECEIVE_TIMEOUT: Final = socket.SO_RCVTIMEO
 SEND_TIMEOUT: Final = socket.SO_SNDTIMEO
@@ -28,7 +28,6 @@ POLLED_SEND_SIZE_MAX: Final = 64 * 1024  # bytes; Windows buffers a send of any 
 
 _TIMEVAL: Final = struct.Struct("@ll")  # seconds, microseconds
 _DESCRIPTOR: Final = struct.Struct("@i")
-T = TypeVar("T")
 
 
 class PolledSocket(socket.socket):
@@ -65,7 +64,7 @@ class PolledSocket(socket.socket):
     def recv_into(self, buffer: memoryview, _size: int = 0, flags: int = 0) -> int:  # type: ignore[override]
         return self._when_ready(RECEIVE_TIMEOUT, flags, lambda: socket.socket.recv_into(self, buffer))
 
-    def _when_ready(self, option: int, flags: int, call: Callable[[], T]) -> T:
+    def _when_ready[T](self, option: int, flags: int, call: Callable[[], T]) -> T:
         try:
             return call()
         except BlockingIOError:

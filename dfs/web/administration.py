@@ -2,7 +2,7 @@
 
 import itertools
 from collections.abc import Callable, Iterable
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -18,10 +18,8 @@ from dfs.web.errors import WebError, bad_request
 
 PAGE_SIZE: Final = 100  # rows in one response
 
-T = TypeVar("T")
 
-
-def _page(call: Call, rows: Iterable[T], describe: Callable[[T], Json]) -> Json:
+def _page[T](call: Call, rows: Iterable[T], describe: Callable[[T], Json]) -> Json:
     """Return the page whose index is the parameter `page`."""
     start = min(call.number("page"), 2**32) * PAGE_SIZE
     found = [*itertools.islice(rows, start, start + PAGE_SIZE + 1)]

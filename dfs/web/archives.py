@@ -103,7 +103,7 @@ def archive_name(path: str) -> str:
     return "-".join(filter(None, parts))
 
 
-def _nothing() -> Generator[bytes, None, None]:
+def _nothing() -> Generator[bytes]:
     yield from ()
 
 
@@ -118,7 +118,7 @@ class _Archive:
             core.reader, lambda batch: core.look(m.LocateFiles(tuple(batch)), m.LocateManyReply), self._read_small
         )
 
-    def pieces(self) -> Generator[bytes, None, None]:
+    def pieces(self) -> Generator[bytes]:
         with tempfile.SpooledTemporaryFile(SPOOL_MEMORY_SIZE) as central:
             try:
                 yield from self._encode(ZipEncoder(central))

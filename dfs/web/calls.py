@@ -3,7 +3,7 @@
 import gzip
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final, TypeAlias, TypeVar
+from typing import Final
 from urllib.parse import parse_qsl
 
 import msgspec
@@ -20,8 +20,6 @@ PARAMETERS_MAX: Final = 16
 COMPRESSED_SIZE_MIN: Final = 16 * 1024  # bytes; no document that contains a secret is this large
 BODY_SIZE_MAX: Final = 16 * 1024  # bytes of a JSON request
 
-T = TypeVar("T")
-
 
 def parse_query(request: Request) -> dict[str, str]:
     try:
@@ -36,7 +34,7 @@ def parse_number(text: str) -> int:
     return int(text)
 
 
-def read_json(request: Request, kind: type[T], size_max: int = BODY_SIZE_MAX) -> T:
+def read_json[T](request: Request, kind: type[T], size_max: int = BODY_SIZE_MAX) -> T:
     body = bytearray()
     for piece in request.body:
         body += piece
@@ -93,14 +91,14 @@ class Call:
         except ValueError:
             raise bad_request(f"the parameter `{name}` must be a number") from None
 
-    def body(self, kind: type[T]) -> T:
+    def body[T](self, kind: type[T]) -> T:
         """Decode the request's JSON body."""
         return read_json(self.request, kind)
 
 
-Handler: TypeAlias = Callable[[Call], Json | Response]
-Routes: TypeAlias = dict[tuple[str, str], Handler]  # by method and path; these need a session
-PublicRoutes: TypeAlias = dict[tuple[str, str], Callable[[Request], Response]]  # need no session
+type Handler = Callable[[Call], Json | Response]
+type Routes = dict[tuple[str, str], Handler]  # by method and path; these need a session
+type PublicRoutes = dict[tuple[str, str], Callable[[Request], Response]]  # need no session
 
 
 def for_operator(handler: Handler) -> Handler:

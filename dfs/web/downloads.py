@@ -49,7 +49,7 @@ def send_file(request: Request, session: Session, file: DfsFile, name: str) -> R
         return Response(status, headers, pieces)
 
 
-def read_pieces(session: Session, file: DfsFile, selected: range) -> Generator[bytes, None, None]:
+def read_pieces(session: Session, file: DfsFile, selected: range) -> Generator[bytes]:
     """Yield a byte range of a file while the session's secret is valid."""
     for start in selected[::PIECE_SIZE]:
         session.check_secret()

@@ -4,11 +4,11 @@ from collections.abc import Iterator
 from importlib import resources
 from importlib.resources.abc import Traversable
 from pathlib import PurePath
-from typing import Final, TypeAlias
+from typing import Final
 
 from dfs.system import presence
 
-StaticFile: TypeAlias = tuple[dict[str, str], bytes]  # headers and content
+type StaticFile = tuple[dict[str, str], bytes]  # headers and content
 
 _TYPES: Final = {
     ".html": "text/html",

@@ -2,12 +2,12 @@
 
 import re
 from collections.abc import Iterator
-from typing import Any, TypeAlias
+from typing import Any
 
 from tests.compat.commands import Commands, summary
 
-Option: TypeAlias = list[Any]  # [spellings, whether it takes a value]
-Shape: TypeAlias = Any  # keys and types of a JSON document; for an array, what all elements have in common
+type Option = list[Any]  # [spellings, whether it takes a value]
+type Shape = Any  # keys and types of a JSON document; for an array, what all elements have in common
 NODE_NAME = re.compile(r"[cm]\d")
 
 

@@ -3,10 +3,10 @@
 import importlib
 import inspect
 from collections.abc import Callable
-from typing import Any, TypeAlias
+from typing import Any
 
-Parameter: TypeAlias = list[Any]  # [name, "place" (positional) or "name" (keyword-only), whether it is optional]
-Surface: TypeAlias = dict[str, Any]  # by attribute: "value" for a field, or the parameters of a method
+type Parameter = list[Any]  # [name, "place" (positional) or "name" (keyword-only), whether it is optional]
+type Surface = dict[str, Any]  # by attribute: "value" for a field, or the parameters of a method
 
 CLASSES = {  # by import path; includes the classes that public methods accept or return
     "dfs.client": "Appender ClusterAccess DfsClient DfsFile DfsWriter FileChecksum FileStatus NewAttributes ObjectTree"

@@ -13,7 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Coroutine, Iterator
 from dataclasses import dataclass
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import pytest
 
@@ -58,8 +58,6 @@ HANDSHAKE_TIMEOUT_S = 1.5  # for tests of the timeout; legitimate clients must m
 HANDSHAKES_MAX = 4
 CONNECTIONS_MAX = 3
 
-T = TypeVar("T")
-
 
 def long_deadline() -> Deadline:
     return Deadline.after(TIMEOUT_S)
@@ -73,7 +71,7 @@ class LoopThread:
         self._thread = threading.Thread(target=self.loop.run_forever, daemon=True)
         self._thread.start()
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(work, self.loop).result(TIMEOUT_S)
 
     def close(self) -> None:

@@ -6,7 +6,6 @@ docs/internals/record-append.md, to show that the simulation detects its absence
 """
 
 from collections.abc import Callable, Sequence
-from typing import TypeAlias
 
 import pytest
 
@@ -21,7 +20,7 @@ from tests.support.sim.record_append import run_seed as run
 pytestmark = [pytest.mark.full, pytest.mark.guarantee("Record append is exactly-once")]
 
 
-Mutation: TypeAlias = Callable[[pytest.MonkeyPatch], None]
+type Mutation = Callable[[pytest.MonkeyPatch], None]
 SEEDS = 20
 
 

@@ -115,7 +115,7 @@ def measure(setup: str, given: argparse.Namespace) -> Iterator[Row]:
             yield Row(setup, job, subject, streams, timing.rate, limit, timing.cpu, hosts, given.mbit, version)
 
 
-def measure_all(given: argparse.Namespace) -> Generator[Row, None, None]:
+def measure_all(given: argparse.Namespace) -> Generator[Row]:
     if not is_permitted() or ("mount" in given.setups and not is_mountable()):
         raise Failure("this benchmark requires root and iproute2, and /dev/fuse for the mounts")
     if "mount" in given.setups and not given.no_moosefs and not moosefs.is_installed():
@@ -125,7 +125,7 @@ def measure_all(given: argparse.Namespace) -> Generator[Row, None, None]:
         yield from measure(setup, given)
 
 
-def load(paths: list[Path]) -> Generator[Row, None, None]:
+def load(paths: list[Path]) -> Generator[Row]:
     for path in paths:
         yield from msgspec.json.decode(path.read_bytes(), type=list[Row])
 

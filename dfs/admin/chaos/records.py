@@ -11,14 +11,13 @@ import time
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable
 from random import Random
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from dfs.admin.chaos.linearizability import UNKNOWN, Call
 from dfs.errors import DfsError
 from dfs.rules.checksum import crc32c
 from dfs.rules.formatting import count_text
 
-T = TypeVar("T")
 DEFINITE: dict[str, str] = {"already_exists": "exists", "not_found": "missing"}  # errors treated as results
 _HEAD = struct.Struct("<4sIIII")  # magic, appender, sequence, body size, CRC32C of the last three and the body
 _MAGIC = b"rec:"
@@ -78,7 +77,7 @@ class History:
                 self.changed_s.append((call.begun_s, call.ended_s))
         return result
 
-    def count(
+    def count[T](
         self,
         name: str,
         perform_call: Callable[[], T],

@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from itertools import chain, islice
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 
 from dfs.admin.local import backup_restore
 from dfs.admin.local.backup_restore import CALL_TIMEOUT_S, SEARCH_THREADS, Search, backups_token, connect
@@ -38,7 +38,7 @@ from dfs.runtime.clock import Deadline
 PATHS_MAX: Final = 1000  # listed per kind of problem; all are counted
 UNDER_REPLICATED, UNKNOWN, UNREADABLE = 1, 2, 3  # a file has the highest value among its chunks
 
-_Placements: TypeAlias = dict[tuple[tuple[ServerId, ...], int], list[ReplicaReport]]  # by servers and replica count
+type _Placements = dict[tuple[tuple[ServerId, ...], int], list[ReplicaReport]]  # by servers and replica count
 
 
 @dataclass(slots=True)

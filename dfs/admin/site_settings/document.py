@@ -49,7 +49,7 @@ import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
-from typing import Annotated, Any, Final, Literal, TypeVar, get_args
+from typing import Annotated, Any, Final, Literal, get_args
 
 import msgspec
 from msgspec import Meta
@@ -71,7 +71,6 @@ FILE_SIZE_MAX: Final = 64 * 2**20  # bytes; 10,000 keys take 2 MiB
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 MILLISECOND: Final = timedelta(milliseconds=1)
 
-T = TypeVar("T")
 _Status = Literal["active", "expired", "disabled", "revoked"]
 _Id = Annotated[int, Meta(ge=0, le=ID_MAX)]
 _Limit = Annotated[int, Meta(ge=0, le=2**63 - 1)]
@@ -221,7 +220,7 @@ def _unique_members(pairs: list[tuple[str, object]]) -> dict[str, object]:
     return members
 
 
-def _section(noun: str, entries: dict[str, object], convert: Callable[[str, object], T]) -> dict[str, T]:
+def _section[T](noun: str, entries: dict[str, object], convert: Callable[[str, object], T]) -> dict[str, T]:
     found = {}
     for name, entry in entries.items():
         with _within(f"{noun} {paths.shown(name)}"):

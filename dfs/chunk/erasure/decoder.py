@@ -14,7 +14,7 @@ import threading
 from collections.abc import Callable
 from functools import partial
 from itertools import pairwise
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 
 from msgspec.structs import replace
 
@@ -37,7 +37,6 @@ DECODE_WAIT_S: Final = 4.0  # for one of these slots; less than a client's stall
 READ_STALLS_S: Final = (1.0, 3.0)  # like `BACKGROUND_STALLS_S`, but within a client's stall timeout
 FOOTERS_MAX: Final = 1024  # cached checksum lists, of 64 bytes per MiB of a chunk
 
-T = TypeVar("T")
 
 log = get_logger(__name__)
 
@@ -91,7 +90,7 @@ class Decoder:
         blocks = (reader.data((position,), offset)[0] for offset in range(0, member.length, BLOCK_SIZE))
         return reader.checked_footer(position, b"".join(map(block_checksums, blocks)))
 
-    def _run(self, handle: ChunkHandle, group: GroupLayout, read: Callable[[StripeReader, int], T]) -> T:
+    def _run[T](self, handle: ChunkHandle, group: GroupLayout, read: Callable[[StripeReader, int], T]) -> T:
         """Call `read` with a reader and the chunk's position. After a failure, retry if the layout has changed."""
         try:
             try:
@@ -110,7 +109,7 @@ class Decoder:
                 "intact"
             ) from None
 
-    def _run_once(self, handle: ChunkHandle, group: GroupLayout, read: Callable[[StripeReader, int], T]) -> T:
+    def _run_once[T](self, handle: ChunkHandle, group: GroupLayout, read: Callable[[StripeReader, int], T]) -> T:
         with self._slots, StripeReader(self._access, _bypassing(group, handle), READ_STALLS_S) as reader:
             result = read(reader, reader.position_of(handle))
         self._decoded.add("read", reader.decoded_size)

@@ -5,7 +5,6 @@ import threading
 from collections import OrderedDict
 from collections.abc import Callable
 from pathlib import Path
-from typing import Generic, TypeVar
 
 from dfs.chunk.storage.layout import Footer
 from dfs.rules.checksum import EdgeChecksumCache
@@ -57,10 +56,7 @@ class OpenReplica(OpenFile):
         self._cache.release(self)
 
 
-FileT = TypeVar("FileT", bound=OpenFile)
-
-
-class DescriptorCache(Generic[FileT]):
+class DescriptorCache[FileT: OpenFile]:
     """An LRU cache of open replica files. An evicted file stays open until its last reader releases it.
 
     The key is a chunk handle, or the number of a volume (a file that packs many small replicas).

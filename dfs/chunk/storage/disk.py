@@ -14,7 +14,7 @@ import threading
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from dfs.chunk.storage.identity import DRAINING_FILE, DataDirectory, check_returned
 from dfs.chunk.storage.layout import CHUNK_SIZE_MAX, TRAILER_SIZE, Footer, data_length, decode_footer, file_size
@@ -43,7 +43,6 @@ EMPTY_PASSES_MIN = 2  # before a disk counts as drained; a write may have chosen
 _FULL_ERRORS = frozenset({errno.ENOSPC, errno.EDQUOT})
 _BUSY_ERRORS = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EAGAIN})
 
-T = TypeVar("T")
 log = get_logger(__name__)
 
 
@@ -177,7 +176,7 @@ class Disk:
         self.fail(text)
         return DiskFailed(f"{text}; the disk is marked failed")
 
-    def read(self, handle: ChunkHandle, call: Callable[[], T]) -> T:
+    def read[T](self, handle: ChunkHandle, call: Callable[[], T]) -> T:
         """Run `call`, which reads a chunk, and return its result.
 
         After EIO on a disk that is still writable, retry once, because the error may be transient (cable, controller).

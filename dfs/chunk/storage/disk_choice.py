@@ -2,16 +2,14 @@
 
 from collections import defaultdict
 from collections.abc import Hashable, Mapping
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from dfs.chunk.storage.layout import CHUNK_SIZE_MAX
 
 EARLY_WRITES_MAX: Final = 4  # writes that a disk may take before it has earned them
 
-DiskT = TypeVar("DiskT", bound=Hashable)
 
-
-class DiskChoice(Generic[DiskT]):
+class DiskChoice[DiskT: Hashable]:
     """A weighted round robin over the disks of a server, which prefers the least busy one. Not thread-safe.
 
     A disk earns writes in proportion to its free space per writer. The disks therefore approach full together, each

@@ -9,15 +9,13 @@ import contextlib
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
-from typing import Generic, TypeVar
 
 from dfs.errors import DfsError, InternalError
 
-T = TypeVar("T")
 BATCH_ITEMS_MAX = 128  # submissions per commit; at four buffers each, they fit in one system call
 
 
-class _Waiting(Generic[T]):
+class _Waiting[T]:
     """A thread that waits for a group commit of its `items`.
 
     Empty `items` denotes a pause: the thread takes its turn as the committing thread, but commits nothing.
@@ -33,7 +31,7 @@ class _Waiting(Generic[T]):
         self.wake: threading.Lock | None = None  # held until the waiter is done or leads; None if it never waited
 
 
-class GroupCommit(Generic[T]):
+class GroupCommit[T]:
     """Passes batches of items to `commit`, one batch at a time, in arrival order. Thread-safe.
 
     One of the waiting threads, the batch leader, commits for the others. A new batch leader is at the head of the

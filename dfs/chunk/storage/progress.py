@@ -2,11 +2,8 @@
 
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
-from typing import TypeVar
 
 from dfs.net.parts import StartProgress
-
-T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -23,7 +20,7 @@ class LoadProgress:
         self.found_count = 0  # replicas
         self._steps: list[_Step] = []
 
-    def track(self, items: Collection[T], share: float) -> Iterator[T]:
+    def track[T](self, items: Collection[T], share: float) -> Iterator[T]:
         """Yield `items`, and advance with each that has been processed. Together they are `share` of the disk."""
         step = _Step(share, len(items))
         self._steps.append(step)

@@ -34,7 +34,6 @@ from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -103,7 +102,6 @@ class TailContent:
     end: int = 0  # end of the last complete frame, relative to the journal
 
 
-HeadT = TypeVar("HeadT")
 _ENCODER = msgspec.msgpack.Encoder()
 _START: msgspec.msgpack.Decoder[TailStart] = msgspec.msgpack.Decoder(TailStart)
 _ROUND: msgspec.msgpack.Decoder[Round] = msgspec.msgpack.Decoder(Round)
@@ -301,7 +299,7 @@ def encode_frame(handle: ChunkHandle, head: bytes) -> bytes:
     return handle + sizes + struct.pack("<I", crc32c(head, crc32c(sizes))) + head
 
 
-def decode_head(decoder: msgspec.msgpack.Decoder[HeadT], head: bytes, handle: ChunkHandle) -> HeadT:
+def decode_head[HeadT](decoder: msgspec.msgpack.Decoder[HeadT], head: bytes, handle: ChunkHandle) -> HeadT:
     """Decode the msgpack body of a journal entry; raise `VersionMismatch` for an unknown type or extra fields.
 
     The decoder silently drops extra fields, so they are detected by re-encoding the result and comparing sizes.

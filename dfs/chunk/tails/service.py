@@ -12,7 +12,6 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -72,7 +71,6 @@ TAIL_MESSAGES = (
     m.ReplicateRecords,
 )
 
-T = TypeVar("T")
 log = get_logger(__name__)
 
 
@@ -345,7 +343,7 @@ class TailService:
     def _load(self, path: Path, handle: ChunkHandle, *, is_checked: bool = False) -> TailLog:
         return self._read_file(path, handle, partial(TailLog, path, handle, is_checked=is_checked))
 
-    def _read_file(self, path: Path, handle: ChunkHandle, call: Callable[[], T]) -> T:
+    def _read_file[T](self, path: Path, handle: ChunkHandle, call: Callable[[], T]) -> T:
         """Run `call`, which reads a record append chunk; raise `ChunkCorrupt`, or an `OSError` as a `DfsError`."""
         with self._translate_errors(path, "reading"):
             return self._directories.disk_of(path).read(handle, call)

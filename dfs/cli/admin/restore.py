@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -27,10 +27,8 @@ if TYPE_CHECKING:
     from dfs.admin.recovery.installation import Installation
     from dfs.master.raft_state import MasterState
 
-CommandT = TypeVar("CommandT", bound=Callable[..., Any])
 
-
-def _target_options(command: CommandT) -> CommandT:
+def _target_options[CommandT: Callable[..., Any]](command: CommandT) -> CommandT:
     names = "Write only this master (repeatable; default: the masters of this machine)."
     replace = "If a data directory holds a state, move it to raft.replaced.N in that directory."
     click.option("-y", "--yes", "is_confirmed", is_flag=True, help="Do not ask if a newer copy exists.")(command)

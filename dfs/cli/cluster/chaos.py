@@ -1,7 +1,7 @@
 """The `chaos` command: inject bounded faults into a cluster and check its guarantees."""
 
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -10,7 +10,7 @@ import click
 from dfs.cli import output
 from dfs.cli.context import Cli
 from dfs.cli.exit_codes import CommandError, confirm
-from dfs.cli.group import Command, F, SubcommandGroup, json_option, pass_cli
+from dfs.cli.group import Command, SubcommandGroup, json_option, pass_cli
 from dfs.cli.quantities import Count, Duration
 from dfs.errors import LocalError
 
@@ -27,7 +27,7 @@ def chaos_command() -> None:
     """Inject bounded faults into a cluster and check that its guarantees hold."""
 
 
-def _scenario_options(function: F) -> F:
+def _scenario_options[F: Callable[..., Any]](function: F) -> F:
     """Add the options that define the fault scenario."""
     for option in reversed(
         (

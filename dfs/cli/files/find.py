@@ -13,7 +13,7 @@ from dfs.cli import output
 from dfs.cli.context import Cli
 from dfs.cli.exit_codes import Failures
 from dfs.cli.files.version_space import emptiness_test
-from dfs.cli.group import F, command, json_option, pass_cli, stale_option
+from dfs.cli.group import command, json_option, pass_cli, stale_option
 from dfs.cli.operands import REMOTE, Operand, statuses
 from dfs.cli.quantities import AgeBound, Bound, Count, SizeBound
 from dfs.net.parts import FileStatus, Kind
@@ -25,7 +25,7 @@ Condition = Callable[[Operand, FileStatus], bool]
 TYPES: Final = {"f": "file", "d": "directory", "l": "link"}
 
 
-def _unsupported(name: str, advice: str) -> Callable[[F], F]:
+def _unsupported[F: Callable[..., Any]](name: str, advice: str) -> Callable[[F], F]:
     """Declare an unsupported find(1) option that fails with `advice`."""
 
     def refuse(_ctx: click.Context, _parameter: click.Parameter, value: bool) -> None:

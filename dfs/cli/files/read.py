@@ -109,7 +109,7 @@ def _first_lines(cli: Cli, path: str, count: int) -> Iterator[bytes]:
                 return
 
 
-def _closable(pieces: Iterator[memoryview] | Iterator[bytes]) -> Generator[bytes, None, None]:
+def _closable(pieces: Iterator[memoryview] | Iterator[bytes]) -> Generator[bytes]:
     """Wrap an iterator of file data in a generator that can be closed, so that readahead stops when printing does."""
     for piece in pieces:
         yield bytes(piece)

@@ -1,7 +1,7 @@
 """The --bwlimit option of the transfer commands."""
 
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import click
 
@@ -10,10 +10,8 @@ from dfs.cli.quantities import Rate
 
 HELP: Final = "Transfer at most RATE per second, such as 500K or 1.5M. A plain number means KiB, and 0 no limit."
 
-F = TypeVar("F", bound=Callable[..., Any])
 
-
-def bwlimit_option(function: F) -> F:
+def bwlimit_option[F: Callable[..., Any]](function: F) -> F:
     """Add --bwlimit, which limits all connections of the command's client together."""
 
     def store(ctx: click.Context, _parameter: click.Parameter, rate: int | None) -> None:

@@ -1,12 +1,14 @@
 """The options --include, --exclude, --include-from and --exclude-from, which apply in command-line order."""
 
 import sys
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import click
 
 from dfs.cli.exit_codes import report
-from dfs.cli.group import Command, F
+from dfs.cli.group import Command
 from dfs.cli.windows_arguments import local_argument
 from dfs.errors import InvalidArgument
 from dfs.paths import decode_name, from_local
@@ -22,7 +24,7 @@ _OPTIONS = (
 _PARAMETERS = [name[2:].replace("-", "_") for name, _, _ in _OPTIONS]
 
 
-def pattern_options(function: F) -> F:
+def pattern_options[F: Callable[..., Any]](function: F) -> F:
     """Add the filter options to a `PatternCommand`, whose function receives them as `rules`."""
     for name, metavar, text in reversed(_OPTIONS):
         kind = click.Path(allow_dash=True, readable=False) if metavar == "FILE" else None  # for shell completion

@@ -17,7 +17,7 @@ from dfs.cli import output
 from dfs.cli.context import Cli
 from dfs.cli.files.attributes import warn_of_replication
 from dfs.cli.files.trash import grace_text
-from dfs.cli.group import F, command, json_option, pass_cli
+from dfs.cli.group import command, json_option, pass_cli
 from dfs.cli.operands import NewNames, TransferPath
 from dfs.cli.output import size_text
 from dfs.cli.transfer.bandwidth import bwlimit_option
@@ -41,7 +41,7 @@ LINE_SIZE_MAX: Final = 64 * 1024 * 1024  # longest line buffered in memory; a qu
 FULL: Final = frozenset({"disk_full", "not_enough_servers"})  # error codes that freeing space may resolve
 
 
-def put_options(function: F) -> F:
+def put_options[F: Callable[..., Any]](function: F) -> F:
     """Add the options shared by `put` and `moveFromLocal`."""
     exactly = "Treat TARGET as the final name, not a directory to copy into."
     parents = "Create missing directories in TARGET. To keep modes and timestamps, use --preserve."

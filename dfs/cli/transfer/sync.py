@@ -4,6 +4,7 @@ import os
 import re
 import sys
 import time
+from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -13,7 +14,7 @@ import click
 
 from dfs.cli.context import Cli
 from dfs.cli.exit_codes import report
-from dfs.cli.group import F, command, json_option, pass_cli
+from dfs.cli.group import command, json_option, pass_cli
 from dfs.cli.operands import SyncPath
 from dfs.cli.transfer.bandwidth import bwlimit_option
 from dfs.cli.transfer.cluster_directories import (
@@ -61,7 +62,7 @@ _RSYNC_FLAGS: Final = (
 _IMPLIED_FLAGS: Final = ("-r", "--recursive", "--partial", "-z", "--compress")
 
 
-def _rsync_flags(function: F) -> F:
+def _rsync_flags[F: Callable[..., Any]](function: F) -> F:
     for names, text in reversed(_RSYNC_FLAGS):
         function = click.option(*names, is_flag=True, help=text)(function)
     function = click.option("-l", "--links", is_flag=True, hidden=True)(function)  # only omits the note about -L

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from hashlib import blake2b
-from typing import Final, TypeAlias, TypeVar
+from typing import Final
 
 from dfs import paths
 from dfs.client.calls.attributes import AttributeCalls
@@ -35,8 +35,7 @@ PAUSE_MAX_S: Final = 0.2
 END_TIMEOUT_S: Final = 2.0  # for releasing locks on close; if that fails, they expire after a minute
 DOUBT_S: Final = m.HOLDER_LEASE_MS / 2000  # a lease that was last renewed this long ago may expire during a call
 RENEWAL_WAIT_S: Final = 2.0  # how long calls wait for the renewal of such a lease
-T = TypeVar("T", bound=m.Message)
-OwnerKey: TypeAlias = tuple[int, bool, int]  # inode, is_flock, owner
+type OwnerKey = tuple[int, bool, int]  # inode, is_flock, owner
 
 log = get_logger(__name__)
 
@@ -138,7 +137,7 @@ class LockHolder(Caller):
                 self._held.discard(owner_key(lock))
         return reply
 
-    def acquire(
+    def acquire[T: m.Message](
         self, locks: Sequence[FileLock], build: Callable[[CallId, bytes, bool], m.Mutation], reply: type[T]
     ) -> T:
         """Send `build(call ID, holder ID, is_new)`, a request that may give this holder `locks`."""

@@ -2,14 +2,14 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import Any, TypeAlias
+from typing import Any
 
 from dfs.client.rpc.paging import paged
 from dfs.errors import Unsupported
 from dfs.net import messages as m
 from dfs.rules.feature_level import LEVEL_VERSIONS
 
-Ask: TypeAlias = Callable[[m.Message, type[Any]], Any]
+type Ask = Callable[[m.Message, type[Any]], Any]
 
 
 def versions_unsupported(what: str = "file versions", level: int = LEVEL_VERSIONS) -> Unsupported:

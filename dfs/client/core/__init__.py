@@ -7,7 +7,7 @@ import contextlib
 import math
 import threading
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from dfs.client.calls.attributes import creator, with_creator
 from dfs.client.calls.locks import LockHolder
@@ -32,7 +32,6 @@ if TYPE_CHECKING:
 PARALLEL = 4  # default number of chunks read concurrently
 PARALLEL_MAX = 32
 STALE_MAX_S = 86_400.0  # upper limit of `stale_s`
-T = TypeVar("T", bound=m.Message)
 
 
 def check_replication(replication: int, *, least: int = 0) -> None:
@@ -127,7 +126,7 @@ class Core(Caller):
     def download(self) -> Download:
         return (self._transfers or self._load_transfers()).download
 
-    def look(self, message: m.Message, reply: type[T]) -> T:
+    def look[T: m.Message](self, message: m.Message, reply: type[T]) -> T:
         """Send a read request to the leader, or to any master if this client allows stale reads."""
         ask = self.masters.call_any if self.stale_ms else self.masters.call
         return ask(message, reply, Deadline.after(self.timeout_s))

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from msgspec.structs import replace
 
@@ -10,11 +10,9 @@ from dfs.client.rpc.paging import paged
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus
 
-T = TypeVar("T", bound=m.Message)
-
 
 class Ask(Protocol):
-    def __call__(self, message: m.Message, reply: type[T]) -> T: ...
+    def __call__[T: m.Message](self, message: m.Message, reply: type[T]) -> T: ...
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,14 +6,14 @@ gateway that does not know them still reads the object. The masters remove the a
 
 import unicodedata
 from collections.abc import Iterable
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 
 from dfs.errors import InvalidArgument
 from dfs.net.parts import CONTENT_XATTRS, FileStatus
 
-Tags: TypeAlias = tuple[tuple[str, str], ...]  # (key, value), sorted by key
+type Tags = tuple[tuple[str, str], ...]  # (key, value), sorted by key
 
 XATTR: Final = CONTENT_XATTRS + "s3-tags"
 OBJECT_TAGS_MAX: Final = 10

@@ -8,7 +8,7 @@ import time
 from bisect import bisect_right
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from msgspec import structs
 
@@ -22,15 +22,14 @@ from dfs.net.parts import FileStatus, Kind, LocatedExtent, ServerInfo
 from dfs.runtime.clock import Deadline, random_fraction
 
 WHOLE_FILE: Final = range(1 << 62)
-T = TypeVar("T", bound=m.Message)
 
 
 class Locator(Protocol):
     """The methods of `Masters` that a reader needs."""
 
-    def call(self, message: m.Message, reply: type[T], deadline: Deadline, /) -> T: ...
+    def call[T: m.Message](self, message: m.Message, reply: type[T], deadline: Deadline, /) -> T: ...
 
-    def call_any(self, message: m.Message, reply: type[T], deadline: Deadline, /) -> T: ...
+    def call_any[T: m.Message](self, message: m.Message, reply: type[T], deadline: Deadline, /) -> T: ...
 
 
 @dataclass(slots=True, eq=False)

@@ -8,27 +8,29 @@ sees each mutation once, as it is transmitted, and sees an error as an `ErrorRep
 """
 
 from collections.abc import Callable, Sequence
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from dfs.net import messages as m
 from dfs.net.parts import CallId
 from dfs.runtime.clock import Deadline
 
-T = TypeVar("T", bound=m.Message)
-Stage = TypeVar("Stage")
 Send = Callable[[m.Message, Deadline], tuple[m.Message, bool]]  # as `Masters.call_reporting_resends`
 
 
 class Ask(Protocol):
     """The signature of `Masters.call`."""
 
-    def __call__(self, message: m.Message, reply: type[T], deadline: Deadline, *, is_patient: bool = True) -> T: ...
+    def __call__[T: m.Message](
+        self, message: m.Message, reply: type[T], deadline: Deadline, *, is_patient: bool = True
+    ) -> T: ...
 
 
 class Mutate(Protocol):
     """The signature of `Calls.call`."""
 
-    def __call__(self, build: Callable[[CallId], m.Mutation], reply: type[T], deadline: Deadline) -> T: ...
+    def __call__[T: m.Message](
+        self, build: Callable[[CallId], m.Mutation], reply: type[T], deadline: Deadline
+    ) -> T: ...
 
 
 class Interceptor:
@@ -47,7 +49,7 @@ class Interceptor:
         return send
 
 
-def chain(wrappers: Sequence[Callable[[Stage], Stage]], stage: Stage) -> Stage:
+def chain[Stage](wrappers: Sequence[Callable[[Stage], Stage]], stage: Stage) -> Stage:
     """Wrap a stage so that the first wrapper sees a request first, and its reply last."""
     for wrap in reversed(wrappers):
         stage = wrap(stage)

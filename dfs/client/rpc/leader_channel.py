@@ -7,7 +7,7 @@ makes one attempt. If that yields no final answer, the caller repeats the reques
 import asyncio
 import time
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 from dfs.client.rpc.masters import ATTEMPT_TIMEOUT_S, LEADER_POLL_DIVISOR, Masters
 from dfs.errors import DeadlineExceeded, DfsError, NotFound
@@ -18,8 +18,6 @@ from dfs.runtime.clock import Deadline
 
 REPLY_TIMEOUT_S: Final = ATTEMPT_TIMEOUT_S / LEADER_POLL_DIVISOR  # after which `Masters` looks for another leader too
 RECONNECT_S: Final = 1.0  # between the starts of two connection attempts
-
-T = TypeVar("T", bound=m.Message)
 
 
 class LeaderChannel:
@@ -32,7 +30,7 @@ class LeaderChannel:
         self._task: asyncio.Task[None] | None = None  # ends with the connection
         self._connect_at_s = 0.0
 
-    async def ask(self, message: m.Message, reply: type[T]) -> T | None:
+    async def ask[T: m.Message](self, message: m.Message, reply: type[T]) -> T | None:
         """Return the leader's reply, or raise its `NotFound`. Return None for any other outcome."""
         channel, leader = self._channel, self._masters.current_leader()
         if leader is None or self._key.proxy:  # only the blocking transport supports a proxy

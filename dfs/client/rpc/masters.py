@@ -20,7 +20,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -77,7 +77,6 @@ NETWORK_ADVICE = "check this machine's network, and that the masters are running
 RESOLVED_HINT_KEY = "leader"  # detail of a NotLeader error: the leader's client address
 
 log = get_logger(__name__)
-T = TypeVar("T", bound=m.Message)
 Progress = Callable[[str], None] | None
 
 
@@ -261,14 +260,16 @@ class Masters:
         if not self._has_refreshed:
             self.refresh()
 
-    def ask(self, address: str, message: m.Message, reply: type[T], deadline: Deadline) -> T:
+    def ask[T: m.Message](self, address: str, message: m.Message, reply: type[T], deadline: Deadline) -> T:
         """Send one request to the master at `address`, whether or not it is the leader."""
         self._owner.check()
         answer = self._pool.call(address, message, deadline, verify=self._verify)
         self.outage.record_reply()
         return expect(answer, reply)
 
-    def call(self, message: m.Message, reply: type[T], deadline: Deadline, *, is_patient: bool = True) -> T:
+    def call[T: m.Message](
+        self, message: m.Message, reply: type[T], deadline: Deadline, *, is_patient: bool = True
+    ) -> T:
         """Return the leader's reply. With `is_patient=False`, raise "retry later" errors instead of retrying.
 
         Raise the leader's error, `ConnectionFailed` if no master is reachable, `NoQuorum` if there is no leader by the
@@ -277,13 +278,15 @@ class Masters:
         """
         return (self._intercepted or self._call)(message, reply, deadline, is_patient=is_patient)
 
-    def _call(self, message: m.Message, reply: type[T], deadline: Deadline, *, is_patient: bool = True) -> T:
+    def _call[T: m.Message](
+        self, message: m.Message, reply: type[T], deadline: Deadline, *, is_patient: bool = True
+    ) -> T:
         try:
             return expect(self.call_reporting_resends(message, deadline, is_patient=is_patient)[0], reply)
         except DfsError as error:
             raise _about(error, message) from None
 
-    def call_any(self, message: m.Message, reply: type[T], deadline: Deadline) -> T:
+    def call_any[T: m.Message](self, message: m.Message, reply: type[T], deadline: Deadline) -> T:
         """Send a stale-tolerant read to any master that can serve it, falling back to the leader.
 
         The first master is chosen round-robin to spread the load.
@@ -726,14 +729,14 @@ class Calls:
         """The ID of the client session that the next mutation will use."""
         return self._session.id
 
-    def call(self, build: Callable[[CallId], m.Mutation], reply: type[T], deadline: Deadline) -> T:
+    def call[T: m.Message](self, build: Callable[[CallId], m.Mutation], reply: type[T], deadline: Deadline) -> T:
         """Send a mutation, `build(call ID)`, so that it is applied exactly once; return its reply or raise its error.
 
         `DeadlineExceeded` or `NoQuorum` with the detail `may_have_happened` means that the outcome is unknown.
         """
         return (self._intercepted or self._call)(build, reply, deadline)
 
-    def _call(self, build: Callable[[CallId], m.Mutation], reply: type[T], deadline: Deadline) -> T:
+    def _call[T: m.Message](self, build: Callable[[CallId], m.Mutation], reply: type[T], deadline: Deadline) -> T:
         self._owner.check()
         answer, session, was_resent = self._call_once(build, deadline)
         if not isinstance(answer, m.ErrorReply):
@@ -821,10 +824,12 @@ class Caller:
         if not self._has_feature_level(LEVEL_ATTRIBUTES):
             raise Unsupported("the cluster's feature level is too low for this; run `dfs admin finish-upgrade`")
 
-    def _ask(self, message: m.Message, reply: type[T]) -> T:
+    def _ask[T: m.Message](self, message: m.Message, reply: type[T]) -> T:
         return self._masters.call(message, reply, Deadline.after(self._timeout_s))
 
-    def _run_task(self, message: m.Message, reply: type[T], progress: Progress = None, timeout_s: float = 0.0) -> T:
+    def _run_task[T: m.Message](
+        self, message: m.Message, reply: type[T], progress: Progress = None, timeout_s: float = 0.0
+    ) -> T:
         """Ask for a task of the leader, and wait while it runs. `timeout_s` allows for leaders that have no tasks."""
         message, timeout_s = replace(message, run=os.urandom(ID_SIZE)), max(timeout_s, self._timeout_s)
         deadline = Deadline.after(timeout_s)
@@ -841,7 +846,7 @@ class Caller:
                 else:
                     time.sleep(TASK_RETRY_S)
 
-    def _change(self, build: Callable[[CallId], m.Mutation], reply: type[T]) -> T:
+    def _change[T: m.Message](self, build: Callable[[CallId], m.Mutation], reply: type[T]) -> T:
         try:
             return self._calls.call(build, reply, Deadline.after(self._timeout_s))
         except DfsError as error:

@@ -1,17 +1,14 @@
 """Fetch a listing from the masters, one page at a time."""
 
 from collections.abc import Callable, Iterator
-from typing import TypeVar
 
 from msgspec.structs import replace
 
 from dfs.net import messages as m
 from dfs.net.parts import SnapshotStatus
 
-T = TypeVar("T", bound=m.Message)
 
-
-def paged(ask: Callable[[m.Message, type[T]], T], first: m.Message, reply_type: type[T]) -> Iterator[T]:
+def paged[T: m.Message](ask: Callable[[m.Message, type[T]], T], first: m.Message, reply_type: type[T]) -> Iterator[T]:
     """Yield the replies to `first` and to the requests that continue it. Each is sent only when its reply is needed."""
     request: m.Message | None = first
     while request is not None:

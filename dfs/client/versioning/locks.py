@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
 from stat import S_ISREG
-from typing import Final, TypeAlias
+from typing import Final
 
 from dfs import paths
 from dfs.client.namespace import NamespaceCalls, core_of
@@ -28,7 +28,7 @@ SURVEY_PAGES_MAX: Final = 100  # for all directories together, so that a survey 
 CALLS_MAX: Final = 16  # concurrent changes, which share the masters' log writes
 NOTICE_MAX_MS: Final = 30 * m.DAY_MS  # a lock is about to end in the last quarter of the default period, up to this
 
-_Page: TypeAlias = tuple[dict[str, Stamp], bool]  # the stamps by path, and whether another page follows
+type _Page = tuple[dict[str, Stamp], bool]  # the stamps by path, and whether another page follows
 
 
 @dataclass(slots=True)

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import chain, islice
 from pathlib import Path
-from typing import BinaryIO, NamedTuple, Protocol, TypeVar
+from typing import BinaryIO, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
@@ -35,7 +35,6 @@ from dfs.runtime.clock import random_fraction, running_s
 from dfs.runtime.log import get_logger
 from dfs.system import presence
 
-T = TypeVar("T", bound=m.Message)
 Commit = m.CommitFile | m.AppendExtents | m.WriteRange  # the mutations that add stored chunks to a file
 Batch = m.CommitMany | m.CommitTogether | m.WriteBack | m.ApplyPull  # those that add them to several files
 NO_CALL = CallId(SessionId(b""), 0, 0)  # placeholder until the commit is sent
@@ -272,7 +271,7 @@ class Upload(Caller):
             raise
         allocator.end(is_abandoned=False)
 
-    def commit(self, commit: Commit | Batch, chunks: tuple[NewChunk, ...], reply: type[T]) -> T:
+    def commit[T: m.Message](self, commit: Commit | Batch, chunks: tuple[NewChunk, ...], reply: type[T]) -> T:
         """Commit `chunks` to a file exactly once, with the request `commit`.
 
         If the masters refuse to hold small chunks inline, store those on chunk servers and commit again.

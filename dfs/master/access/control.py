@@ -8,7 +8,7 @@ records changes and denials in the audit log.
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeAlias
+from typing import Final
 
 from msgspec.structs import asdict, replace
 
@@ -54,7 +54,7 @@ KEY_REQUESTS_MAX: Final = KEY_CONNECTIONS_MAX  # of one key in progress; every m
 KEY_STALE_MAX_MS: Final = 1000  # a follower must not serve a revoked key for longer
 SWEEP_EVERY_S: Final = 0.25  # interval for closing the connections of keys that are no longer valid
 
-Dispatch: TypeAlias = Callable[[m.Message, RequestContext], Awaitable[m.Message]]
+type Dispatch = Callable[[m.Message, RequestContext], Awaitable[m.Message]]
 
 
 class ForwardedContext(RequestContext, frozen=True, gc=False):

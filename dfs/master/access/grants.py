@@ -5,7 +5,7 @@ that share a chunk with the located files but do not belong to them. Paths and r
 """
 
 from collections import defaultdict
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -30,8 +30,6 @@ from dfs.rules.checksum import crc32c
 from dfs.rules.ids import ChunkHandle
 from dfs.runtime.clock import Clock
 
-MessageT = TypeVar("MessageT", bound=m.Message)
-
 _NO_HANDLE: Final = ChunkHandle(b"")
 
 
@@ -44,7 +42,7 @@ class KeyGrants:
 
     # --- requests ---------------------------------------------------------------------------------------
 
-    def admit(self, caller: Caller, request: MessageT) -> MessageT:
+    def admit[MessageT: m.Message](self, caller: Caller, request: MessageT) -> MessageT:
         """Verify that every chunk in a key's request was allocated to it, and return the request without receipts."""
         if not getattr(request, "takes_inline", True):  # otherwise a read would make the leader move chunks
             raise InvalidArgument("a client with an access key must accept inline data (takes_inline)")

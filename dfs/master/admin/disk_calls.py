@@ -1,6 +1,6 @@
 """The leader's calls to a chunk server about its disks and strays (dfs.net.messages.disks)."""
 
-from typing import Final, TypeVar
+from typing import Final
 
 from dfs import errors
 from dfs.master.connections import Connections
@@ -16,8 +16,6 @@ CALL_TIMEOUT_S: Final = 5.0  # for a chunk server to answer a question
 DELETE_TIMEOUT_S: Final = 20.0  # for it to delete one page of strays; also the lifetime of the tokens
 NOT_REACHED: Final = (errors.ConnectionFailed, errors.DeadlineExceeded, errors.AuthenticationFailed)
 
-T = TypeVar("T", bound=m.Message)
-
 
 class DiskCalls:
     def __init__(self, state: MasterState, connections: Connections, clock: Clock) -> None:
@@ -31,7 +29,7 @@ class DiskCalls:
         expires_ms = self._clock.wall_ms() + round(1000 * DELETE_TIMEOUT_S)
         return sign_token(self._connections.key, m.DISKS_HANDLE, Rights.SEAL, expires_ms)
 
-    async def call(
+    async def call[T: m.Message](
         self, server: RegisteredServer, request: m.Message, reply: type[T], timeout_s: float = CALL_TIMEOUT_S
     ) -> T:
         return expect(await self._connections.call(server.address, request, Deadline.after(timeout_s)), reply)

@@ -8,7 +8,7 @@ import contextlib
 import os
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Final, TypeAlias
+from typing import Final
 
 from dfs.errors import DfsError, DiskFailed, ProtocolError
 from dfs.master.backup.schedule import Server
@@ -28,7 +28,7 @@ CHECKS_PER_RUN: Final = 32  # servers asked concurrently
 CHECK_INTERVAL_MIN_S: Final = 10.0
 VERIFY_RATE: Final = 256 * 1024  # bytes per second that verification reads on a server, on average
 
-DeletionOf: TypeAlias = Callable[[Server, m.BackupFile], m.DeleteBackup | None]  # None if the copy stays
+type DeletionOf = Callable[[Server, m.BackupFile], m.DeleteBackup | None]  # None if the copy stays
 
 log = get_logger(__name__)
 

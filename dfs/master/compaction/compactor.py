@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 
@@ -61,7 +61,7 @@ SALVAGE_RETRY_S: Final = 30.0  # a salvage that found no servers is repeated thi
 HOLDS_RECHECK_MS: Final = 3_600_000  # an unchanged state is surveyed this often, because holds expire
 FULL_SIZE_MIN: Final = 256 * 1024  # a full cluster uses chunks of a quarter of the disk reserve, but at least this
 
-Select: TypeAlias = Callable[[Planner], list[Job]]
+type Select = Callable[[Planner], list[Job]]
 
 log = get_logger(__name__)
 

@@ -9,7 +9,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache, reduce
 from itertools import accumulate, pairwise
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from dfs.master.state.content import extents
 from dfs.master.state.content.extent_pages import PageTable
@@ -19,8 +19,8 @@ from dfs.master.state.tree.nodes import Directory, EntryTable, File, Node
 from dfs.net.messages import SnapshotSpace, SnapshotUsage
 from dfs.rules.ids import ChunkHandle
 
-Vertex: TypeAlias = EntryTable[Node] | tuple[Node, ...] | Page
-Range: TypeAlias = tuple[int, int]  # start, stop
+type Vertex = EntryTable[Node] | tuple[Node, ...] | Page
+type Range = tuple[int, int]  # start, stop
 
 LIVE: Final = 1  # stands alone: what else holds the data of a live file does not matter
 DELETED: Final = 2  # the trash, and deleted files that are still open

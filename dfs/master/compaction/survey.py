@@ -7,7 +7,7 @@ import enum
 from array import array
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from dfs import paths
 from dfs.master.state.content import extents
@@ -18,7 +18,7 @@ from dfs.master.state.tree.sharing import Visited
 from dfs.net.messages import SpaceUsage
 from dfs.rules.ids import ID_SIZE, ChunkHandle
 
-Range: TypeAlias = tuple[int, int]  # start, stop
+type Range = tuple[int, int]  # start, stop
 
 
 class Area(enum.IntEnum):

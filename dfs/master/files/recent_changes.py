@@ -9,7 +9,7 @@ import asyncio
 from collections import deque
 from collections.abc import Iterator, Sequence
 from itertools import islice
-from typing import Final, TypeAlias
+from typing import Final
 
 from dfs.errors import InvalidArgument
 from dfs.master.component import Component
@@ -30,7 +30,7 @@ COALESCE_S: Final = 0.005  # delay after the first change, so that related chang
 TICK_S: Final = 0.1  # long polls time out at multiples of this, so that they share a quorum round
 RANGES_MAX: Final = 1_000_000  # in all watches, about 100 bytes each
 NO_SESSION: Final = SessionId(b"")
-FeedItem: TypeAlias = str | tuple[int, str, int]  # a path, or an item of `FollowChangesReply.inodes`
+type FeedItem = str | tuple[int, str, int]  # a path, or an item of `FollowChangesReply.inodes`
 
 
 def changed_paths(command: m.Message) -> tuple[str, ...] | None:

@@ -10,14 +10,14 @@ from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
 from hashlib import blake2b
 from math import comb
-from typing import Final, TypeAlias
+from typing import Final
 
 from dfs.rules.ids import ServerId
 
 RINGS: Final = 5  # sets per server
 FREE_SETS_MAX: Final = 200  # a cluster with no more possible sets than this needs no restriction
 
-Placed: TypeAlias = tuple[ServerId, str]  # a server and its domain
+type Placed = tuple[ServerId, str]  # a server and its domain
 
 
 def is_restricted(server_count: int, width: int) -> bool:

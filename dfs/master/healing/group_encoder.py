@@ -3,7 +3,7 @@
 import asyncio
 import random
 from collections.abc import Awaitable, Container, Iterable, Mapping, Sequence
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from dfs.errors import Conflict, ProtocolError
 from dfs.master.connections import Connections
@@ -23,8 +23,6 @@ from dfs.runtime.clock import Deadline
 
 CALL_TIMEOUT_S: Final = 20.0  # of a request to a chunk server, plus the time to read its group
 READ_RATE_MIN: Final = 5 * 1024 * 1024  # bytes per second
-
-ResultT = TypeVar("ResultT")
 
 
 class Allowance(NamedTuple):
@@ -130,7 +128,7 @@ class GroupEncoder:
         return await self._connections.call(self._address(server_id), request, Deadline.after(allowance.timeout_s))
 
 
-async def _all(steps: Iterable[Awaitable[ResultT]]) -> tuple[ResultT, ...]:
+async def _all[ResultT](steps: Iterable[Awaitable[ResultT]]) -> tuple[ResultT, ...]:
     """Run steps concurrently, and raise the first error only after all of them have ended."""
     results = []
     for result in await asyncio.gather(*steps, return_exceptions=True):

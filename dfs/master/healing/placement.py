@@ -8,7 +8,6 @@ the servers (`DomainIndex`), so that the cost of placement does not grow with th
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import TypeVar
 
 from dfs.rules.ids import ServerId
 from dfs.rules.protection import Occupancy
@@ -17,8 +16,6 @@ REPLICAS_MIN_AUTOMATIC = 2
 SCAN_MAX = 32  # up to this many eligible servers, all of them are candidates for every chunk
 FREE_SHARE_MIN = 0.9  # of a drawn server's free space, which a less loaded one needs to take its place
 SAMPLE_SIZE = 12  # candidates per chunk in a larger cluster, plus one for each replica
-
-ItemT = TypeVar("ItemT")
 
 
 @dataclass(slots=True)
@@ -90,7 +87,7 @@ class DomainIndex:
         return list(dict.fromkeys(found))
 
 
-def _draw(items: Sequence[ItemT], count: int, rand: Callable[[], float]) -> list[ItemT]:
+def _draw[ItemT](items: Sequence[ItemT], count: int, rand: Callable[[], float]) -> list[ItemT]:
     """Return up to `count` distinct random items, in O(count) steps (Floyd's algorithm)."""
     chosen: dict[int, None] = {}
     for top in range(max(0, len(items) - count), len(items)):

@@ -11,7 +11,6 @@ import asyncio
 import contextlib
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import TypeVar
 
 from dfs.config import DATA_DIRS_MAX
 from dfs.errors import ConfigError, DfsError, InvalidArgument
@@ -51,7 +50,6 @@ COPIES_LOW = 128  # if a server has fewer copy orders, plan more before replying
 NAME_SIZE_MAX = 64  # maximum characters in a server name or rack name
 
 log = get_logger(__name__)
-ItemT = TypeVar("ItemT")
 
 
 class Reports:
@@ -591,7 +589,7 @@ class Reports:
         return True
 
 
-def batches(items: Sequence[ItemT]) -> Iterator[Sequence[ItemT]]:
+def batches[ItemT](items: Sequence[ItemT]) -> Iterator[Sequence[ItemT]]:
     """Split `items` into batches that each fit in one command."""
     for start in range(0, len(items), CHANGES_PER_COMMAND):
         yield items[start : start + CHANGES_PER_COMMAND]

@@ -25,19 +25,16 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from operator import attrgetter
 from types import EllipsisType, NoneType, UnionType
-from typing import Any, Final, Generic, NamedTuple, Protocol, TypeVar, get_args, get_origin
+from typing import Any, Final, NamedTuple, Protocol, get_args, get_origin
 
 import msgspec
 
 from dfs.net.messages import RollbackStatus
 
-OwnerT = TypeVar("OwnerT")
-RowT = TypeVar("RowT", bound=msgspec.Struct)
-
 UNCHANGED: Final = None  # declares that an event leaves a table as it is
 
 
-class Piece(Protocol[RowT]):
+class Piece[RowT: msgspec.Struct](Protocol):
     """A batch of rows in a checkpoint: a struct with the table's tag."""
 
     @property
@@ -85,7 +82,7 @@ class IncarnationEnd(NamedTuple):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Table(Generic[OwnerT, RowT]):
+class Table[OwnerT, RowT: msgspec.Struct]:
     """How one kind of row is stored. The *owner* is the object that holds the rows in memory.
 
     `rows` yields each row with its estimated size in bytes, in the same order on every master. `restore` receives them

@@ -16,7 +16,7 @@ An open file that another client deletes, or whose move the masters have forgott
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -44,8 +44,7 @@ _UNCONDITIONAL: Final = (m.ListDirectory, m.ListQuotas)  # neither the request n
 _NEEDS_INODES: Final = (m.Link, m.Exchange, m.CreateTemporary, m.Concat)  # Concat has no conditions
 _LOCK_COUNT: Final = 64
 
-T = TypeVar("T", bound=m.Message)
-_Bases: TypeAlias = dict[str, tuple[Node, str]]  # by path field: the node at which it starts, and the rest
+type _Bases = dict[str, tuple[Node, str]]  # by path field: the node at which it starts, and the rest
 
 log = get_logger(__name__)
 
@@ -99,12 +98,14 @@ class PathAdapter(Interceptor):
 
     # --- requests -------------------------------------------------------------------------------------------
 
-    def ask(self, message: m.Message, reply: type[T], deadline: Deadline, *, is_patient: bool = True) -> T:
+    def ask[T: m.Message](
+        self, message: m.Message, reply: type[T], deadline: Deadline, *, is_patient: bool = True
+    ) -> T:
         if (self.has_inodes and self._nodes.is_regular) or not (bases := self._bases(message)):
             return self._ask(message, reply, deadline, is_patient=is_patient)
         return self._send(message, bases, lambda sent: self._ask(sent, reply, deadline, is_patient=is_patient))
 
-    def change(self, build: Callable[[CallId], m.Mutation], reply: type[T], deadline: Deadline) -> T:
+    def change[T: m.Message](self, build: Callable[[CallId], m.Mutation], reply: type[T], deadline: Deadline) -> T:
         if (self.has_inodes and self._nodes.is_regular) or not (bases := self._bases(message := build(NO_CALL))):
             return self._change(build, reply, deadline)
 
@@ -142,7 +143,7 @@ class PathAdapter(Interceptor):
         node = self._nodes.by_number(number)
         return self.has_inodes and (node is None or (node.inode == number and node not in self._nodes.relocated))
 
-    def _send(self, message: m.Message, bases: _Bases, send: Callable[[Any], T]) -> T:
+    def _send[T: m.Message](self, message: m.Message, bases: _Bases, send: Callable[[Any], T]) -> T:
         """Send a request by path, and again whenever it has failed because one of its nodes moved."""
         node, rest = next(iter(bases.values()))
         is_on_node = not rest and not isinstance(message, _UNCONDITIONAL)
@@ -233,7 +234,7 @@ class PathAdapter(Interceptor):
             return None  # the previous daemon got further, so another file may have the name by now
         return node
 
-    def _keeping(self, node: Node, remove: Callable[[], T]) -> T:
+    def _keeping[T: m.Message](self, node: Node, remove: Callable[[], T]) -> T:
         """Copy an open file to its hidden name, call `remove`, and continue with the copy."""
         with self._lock(node):
             try:
@@ -311,7 +312,7 @@ def _hidden_name(node: Node) -> str:
     return f"{HIDDEN_PREFIX}{node.inode}-{node.id}"
 
 
-def _checked(node: Node, reply: T) -> T:
+def _checked[T: m.Message](node: Node, reply: T) -> T:
     """Raise `Conflict` if a reply is about another file. Present a hidden copy as the deleted file."""
     if not isinstance(reply, m.StatReply | m.LocateReply):
         return reply
@@ -320,7 +321,7 @@ def _checked(node: Node, reply: T) -> T:
     return replace(reply, status=replace(reply.status, inode=node.inode, link_count=0)) if node.copy_inode else reply
 
 
-def _without_hidden(reply: T) -> T:
+def _without_hidden[T: m.Message](reply: T) -> T:
     if not isinstance(reply, m.ListDirectoryReply):
         return reply
     entries = tuple(entry for entry in reply.entries if not entry.path.startswith(HIDDEN_PREFIX))

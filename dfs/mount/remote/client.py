@@ -3,7 +3,7 @@
 import contextlib
 import io
 from collections.abc import Iterable, Sequence
-from typing import Final, NamedTuple, Self, TypeVar
+from typing import Final, NamedTuple, Self
 
 from msgspec.structs import replace
 
@@ -47,7 +47,6 @@ from dfs.runtime.clock import Deadline
 
 OPEN_EXTENTS: Final = 64  # extents located with a file's status, unless the range being read has more
 INODES_MAX: Final = 20_000_000  # the capacity to report if the masters do not tell theirs
-T = TypeVar("T", bound=m.Message)
 
 
 def status_of(reader: DfsFile) -> FileStatus:
@@ -84,7 +83,7 @@ class _RecordedLocation:
     def __init__(self, reply: m.LocateReply) -> None:
         self._reply = reply
 
-    def call(self, message: m.Message, reply: type[T], _deadline: Deadline) -> T:
+    def call[T: m.Message](self, message: m.Message, reply: type[T], _deadline: Deadline) -> T:
         known = self._reply
         if not isinstance(message, m.Locate) or 0 < len(known.extents) <= message.first_extent:
             raise errors.Conflict(f"{known.status.path!r} was deleted")

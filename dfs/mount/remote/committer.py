@@ -3,7 +3,7 @@
 import contextlib
 import stat
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -39,8 +39,6 @@ from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, FileStatus, NewAttributes, NewChunk, NewExtent
 from dfs.rules.feature_level import LEVEL_EDITS
 from dfs.runtime.clock import Deadline
-
-T = TypeVar("T", bound=m.Message)
 
 
 class Committed(NamedTuple):
@@ -332,7 +330,7 @@ class Committer:
     def _pending(self) -> list[m.Message]:
         return [] if self._journal is None else self._journal.pending
 
-    def _unreplayed(self, kind: type[T]) -> Iterator[T]:
+    def _unreplayed[T: m.Message](self, kind: type[T]) -> Iterator[T]:
         """Yield the recorded calls of one type. A replay takes several if the earlier ones failed at other paths."""
         for sent in self._pending():
             if isinstance(sent, kind) and any(sent is call for call in self._pending()):

@@ -2,7 +2,7 @@
 
 import math
 import time
-from typing import Final, TypeVar
+from typing import Final
 
 from dfs import errors
 from dfs.client.rpc.interceptors import Ask, Interceptor
@@ -13,8 +13,6 @@ from dfs.runtime.clock import Deadline
 CONFIRM_S: Final = 1.5  # a new leader may report a full cluster until it has a heartbeat from every server
 PAUSE_S: Final = 0.1
 EXTENSION_S: Final = 5.0  # for the next attempt, after the leader has said that space is being freed
-
-T = TypeVar("T", bound=m.Message)
 
 
 class FullCluster(Interceptor):
@@ -34,7 +32,9 @@ class FullCluster(Interceptor):
         return Deadline(max(deadline.at_s, min(self._freeing_s + EXTENSION_S, longest.at_s)))
 
     def wrap_ask(self, ask: Ask) -> Ask:
-        def allocate(message: m.Message, reply: type[T], deadline: Deadline, *, is_patient: bool = True) -> T:
+        def allocate[T: m.Message](
+            message: m.Message, reply: type[T], deadline: Deadline, *, is_patient: bool = True
+        ) -> T:
             if not isinstance(message, m.Allocate):
                 return ask(message, reply, deadline, is_patient=is_patient)
             longest = Deadline.after(errors.SPACE_WAIT_S)

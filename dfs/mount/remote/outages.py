@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Final, ParamSpec, TypeVar
+from typing import Final
 
 from dfs import errors
 from dfs.client.rpc.interceptors import Ask, Interceptor, Mutate, Send
@@ -29,9 +29,6 @@ PAUSE_S: Final = 0.2  # between two attempts
 LOG_INTERVAL_S: Final = 60.0  # between log entries about one outage
 _FEED: Final = (m.FollowChanges, m.WatchInodes)  # a failure only invalidates caches
 
-P = ParamSpec("P")
-R = TypeVar("R")
-T = TypeVar("T", bound=m.Message)
 
 log = get_logger(__name__)
 
@@ -79,7 +76,7 @@ class OutageWaits(Interceptor):
         finally:
             self.current.request = request
 
-    def repeat(self, step: Callable[P, R], *arguments: P.args, **options: P.kwargs) -> R:
+    def repeat[**P, R](self, step: Callable[P, R], *arguments: P.args, **options: P.kwargs) -> R:
         """Run a step that is safe to repeat after any error. The calls in it do not wait; the step starts again.
 
         A commit needs that, because the masters do not keep its chunks through a long outage.
@@ -93,7 +90,9 @@ class OutageWaits(Interceptor):
             self.current.request = request
 
     def wrap_ask(self, ask: Ask) -> Ask:
-        def waiting(message: m.Message, reply: type[T], deadline: Deadline, *, is_patient: bool = True) -> T:
+        def waiting[T: m.Message](
+            message: m.Message, reply: type[T], deadline: Deadline, *, is_patient: bool = True
+        ) -> T:
             try:
                 return ask(message, reply, deadline, is_patient=is_patient)
             except DfsError as error:
@@ -109,7 +108,7 @@ class OutageWaits(Interceptor):
     def wrap_change(self, change: Mutate) -> Mutate:
         """Repeat a mutation that has had no effect, as when it has timed out behind others. See also `Resends`."""
 
-        def waiting(build: Callable[[CallId], m.Mutation], reply: type[T], deadline: Deadline) -> T:
+        def waiting[T: m.Message](build: Callable[[CallId], m.Mutation], reply: type[T], deadline: Deadline) -> T:
             try:
                 return change(build, reply, deadline)
             except DfsError as error:
@@ -150,7 +149,7 @@ class OutageWaits(Interceptor):
     def _deadline(self) -> Deadline:
         return Deadline.after(self._timeout_s)
 
-    def _wait(
+    def _wait[R](
         self,
         request: int,
         error: DfsError,

@@ -7,7 +7,7 @@ writers has a mark, its dirty data may depend on a rejected change, and is saved
 
 import threading
 from collections.abc import Iterable, Sequence
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 
@@ -20,7 +20,7 @@ from dfs.mount.write_back.queue import Queued
 REMEMBERED_MAX: Final = 20_000  # marks, and revisions; the oldest are forgotten
 FAILED_REQUESTS_MAX: Final = 64  # as many as can be unanswered when a daemon dies
 
-Subject: TypeAlias = tuple[str, int]
+type Subject = tuple[str, int]
 SESSION: Final = "session"  # of a process that made a rejected change
 INODE: Final = "inode"  # of a changed entry, or of a directory above it
 WHOLE_MOUNT: Final[Subject] = ("mount", 0)

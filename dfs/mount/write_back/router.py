@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -47,8 +47,6 @@ ADVISORY_WAIT_S: Final = 1.0  # how long a request waits for a queue on which it
 _UNORDERED: Final = frozenset({m.KeepLocks, m.UnlockFile, m.ReturnDelegation, m.ReturnDirectories})
 # These have the field `under`.
 _READS: Final = frozenset({m.Stat, m.ListDirectory, m.Locate, m.LocateFiles, m.ListQuotas, m.SummarizeEdits})
-
-T = TypeVar("T", bound=m.Message)
 
 
 class _Full(Exception):
@@ -121,7 +119,9 @@ class Router(Interceptor):
 
     # --- mutations ------------------------------------------------------------------------------------------
 
-    def _route_change(self, build: Callable[[CallId], m.Mutation], reply: type[T], deadline: Deadline) -> T:
+    def _route_change[T: m.Message](
+        self, build: Callable[[CallId], m.Mutation], reply: type[T], deadline: Deadline
+    ) -> T:
         if not self.is_enabled or type(message := build(NO_CALL)) in _UNORDERED:
             return self._change(build, reply, deadline)
         if isinstance(message, m.WriteBack | m.AcquireDirectory):
@@ -142,7 +142,7 @@ class Router(Interceptor):
         self.sender.rejections.require_unmarked(inode, sessions)
         return sessions
 
-    def _send_direct(self, message: m.Mutation, reply: type[T], deadline: Deadline) -> T:
+    def _send_direct[T: m.Message](self, message: m.Mutation, reply: type[T], deadline: Deadline) -> T:
         if self._displaces_subtree(message):
             self.sender.give_back(deadline)
         with self._exclusively(deadline):
@@ -256,7 +256,9 @@ class Router(Interceptor):
 
     # --- the view -------------------------------------------------------------------------------------------
 
-    def _locally(self, answer: Callable[..., T], message: m.Message, deadline: Deadline, *more: Any) -> T | None:
+    def _locally[T: m.Message](
+        self, answer: Callable[..., T], message: m.Message, deadline: Deadline, *more: Any
+    ) -> T | None:
         """Call `answer` with the delegate and the lock, loading the view as needed. Return None if it is undecided."""
         sender, is_change = self.sender, isinstance(message, m.Mutation)
         for _ in range(LOADS_MAX):
@@ -296,7 +298,9 @@ class Router(Interceptor):
 
     # --- reads ----------------------------------------------------------------------------------------------
 
-    def _route_read(self, message: m.Message, reply: type[T], deadline: Deadline, *, is_patient: bool = True) -> T:
+    def _route_read[T: m.Message](
+        self, message: m.Message, reply: type[T], deadline: Deadline, *, is_patient: bool = True
+    ) -> T:
         if not self.is_enabled or self.sender.delegate is None:
             return self._ask(message, reply, deadline, is_patient=is_patient)
         if isinstance(message, m.Stat | m.ListDirectory) and (found := self._locally(_read, message, deadline)):

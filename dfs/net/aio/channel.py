@@ -11,7 +11,7 @@ import socket
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Final, cast
 
 from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError, LimitExceeded, Overloaded, ProtocolError
 from dfs.net.frames import FrameHead, FrameParser, encode_frame
@@ -41,8 +41,6 @@ CALLS_MAX: Final = 1024  # outstanding calls per channel
 WRITE_BUFFER_HIGH: Final = 1024 * 1024  # unsent bytes above which no new request is started (backpressure)
 WRITE_BUFFER_MAX: Final = 64 * 1024 * 1024  # unsent bytes above which the peer is disconnected
 STALL_TIMEOUT_S: Final = 30.0  # disconnect a peer that reads nothing, or stops within a frame, for this long
-
-ProtocolT = TypeVar("ProtocolT", bound=asyncio.Protocol)
 
 
 class FrameConnection(asyncio.Protocol):
@@ -471,7 +469,9 @@ class AioChannel:
             self._connection.fail(ConnectionFailed("closed"))
 
 
-async def dial(address: str, deadline: Deadline, make: Callable[[float], ProtocolT]) -> ProtocolT:
+async def dial[ProtocolT: asyncio.Protocol](
+    address: str, deadline: Deadline, make: Callable[[float], ProtocolT]
+) -> ProtocolT:
     """Connect to the first resolved address that accepts; raise `ConnectionFailed` or `DeadlineExceeded`.
 
     `make` returns the connection's protocol, given the seconds that are left.

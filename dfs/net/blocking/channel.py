@@ -10,7 +10,7 @@ import os
 import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Final, NamedTuple, Self, TypeVar
+from typing import Final, NamedTuple, Self
 
 from dfs.errors import ConnectionFailed, DfsError, InternalError, NotFound, ProtocolError
 from dfs.net.blocking.pacing import Bandwidth
@@ -33,9 +33,6 @@ PROGRESS_TIMEOUT_S = 30.0  # for sending a `Progress`, which waits only if the p
 NOTHING: Final = memoryview(b"")
 _PROGRESS: Final = Progress.type_code.to_bytes(2, "little")
 
-T = TypeVar("T", bound=Message)
-StreamT = TypeVar("StreamT", bound=SocketStream)
-
 
 class Received(NamedTuple):
     """A received message, followed on the stream by `payload_size` bytes.
@@ -54,7 +51,7 @@ class Received(NamedTuple):
         return StallTimeout(time.monotonic() + seconds, seconds)
 
 
-def expect(reply: Message, cls: type[T]) -> T:
+def expect[T: Message](reply: Message, cls: type[T]) -> T:
     """Return the reply if it is a `cls`. Otherwise raise the error that it carries, or `ProtocolError`."""
     if isinstance(reply, cls):
         return reply
@@ -334,7 +331,7 @@ class Channel:
 
     # --- calling ------------------------------------------------------------------------------------
 
-    def ask(
+    def ask[T: Message](
         self,
         message: Message,
         kind: type[T],
@@ -475,7 +472,9 @@ def accept_stream(
     return channel
 
 
-def dialled_stream(dial: Callable[[], StreamT], address: str, key: ClusterKey, deadline: Deadline) -> StreamT:
+def dialled_stream[StreamT: SocketStream](
+    dial: Callable[[], StreamT], address: str, key: ClusterKey, deadline: Deadline
+) -> StreamT:
     """Connect to `address` by calling `dial`, authenticate, and return the stream.
 
     A peer that refuses or does not recognize one kind of connection is dialled again with another.

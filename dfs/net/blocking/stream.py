@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Final, cast
 
 from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError, DiskFailed
 from dfs.net.blocking.pacing import Bandwidth, PacedSocket
@@ -64,7 +64,6 @@ _FILE_ERRORS = frozenset({errno.EIO, errno.EINVAL, errno.ESTALE, errno.EOVERFLOW
 _NO_SEND_FILE = frozenset({errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP})  # fall back to read and send
 _READ_PIECE_SIZE: Final = 256 * 1024  # bytes read and sent at a time with TLS, or without sendfile
 Poll = Callable[[Deadline, Deadline], object]  # takes note of the progress that the peer has reported
-Got = TypeVar("Got", int, bytes)  # the result of a receive call: a byte count or the bytes
 
 
 class SocketStream:
@@ -386,7 +385,9 @@ class SocketStream:
                 deadline.received(len(pieces[-1]))
         return pieces[-1] if len(pieces[-1]) == size else b"".join(pieces)
 
-    def _receive(self, ask: Callable[[], Got], deadline: Deadline, *, is_flowing: bool = False) -> Got:
+    def _receive[Got: (int, bytes)](
+        self, ask: Callable[[], Got], deadline: Deadline, *, is_flowing: bool = False
+    ) -> Got:
         """Call `ask` until it returns data.
 
         `is_flowing` means that a payload is in transit, so a socket timeout that is shorter than necessary is left as

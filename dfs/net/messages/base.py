@@ -5,7 +5,7 @@ adjacent releases remain compatible.
 """
 
 import re
-from typing import Any, ClassVar, Final, TypeVar
+from typing import Any, ClassVar, Final
 
 import msgspec
 
@@ -25,7 +25,6 @@ class Mutation(Message, frozen=True, array_like=True):
     call: CallId
 
 
-MessageT = TypeVar("MessageT", bound=type[Message])
 RETIRED: dict[int, str] = {  # type codes used by earlier releases; the reply is `unsupported`
     0x0430: "LendMemory",
     0x0431: "LendMemoryReply",
@@ -43,7 +42,7 @@ _ENCODER = msgspec.msgpack.Encoder()
 def message(code: int) -> Any:
     """Return a class decorator that registers a message under its type code."""
 
-    def register(cls: MessageT) -> MessageT:
+    def register[MessageT: type[Message]](cls: MessageT) -> MessageT:
         if code in RETIRED:
             raise ValueError(f"message type {code:#06x} belonged to {RETIRED[code]} and must not be reused")
         if code in _TYPES:

@@ -13,7 +13,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Hashable
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from dfs.errors import IDLE_CLOSED, AuthenticationFailed, Overloaded
 from dfs.net.messages import ErrorReply
@@ -31,7 +31,6 @@ EVICTED: Final = ErrorReply(
 )
 
 log = get_logger(__name__)
-ConnectionT = TypeVar("ConnectionT", bound=Hashable)
 
 
 class Peer(NamedTuple):
@@ -79,7 +78,7 @@ class _Entry(NamedTuple):
     eviction: Eviction
 
 
-class Port(Generic[ConnectionT]):
+class Port[ConnectionT: Hashable]:
     """The authenticated connections of the port that is bound to `address`. Thread-safe."""
 
     def __init__(

@@ -1,6 +1,6 @@
 """DeleteObject and DeleteObjects."""
 
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 from xml.etree.ElementTree import Element
 
 from dfs.client.object_metadata.record import metadata_of
@@ -40,7 +40,7 @@ class _Target(NamedTuple):
     version_id: str
 
 
-_Outcome: TypeAlias = S3Error | str  # an error, or else the ID of the delete marker that was added or deleted, or ""
+type _Outcome = S3Error | str  # an error, or else the ID of the delete marker that was added or deleted, or ""
 
 
 def delete_object(context: Context) -> Response:

@@ -4,7 +4,7 @@ import dataclasses
 import hashlib
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -34,7 +34,6 @@ from dfs.s3.protocol.metadata import etag_of, headers_to_store
 from dfs.s3.protocol.request import parse_copy_source
 from dfs.s3.protocol.tags import tags_to_store
 
-T = TypeVar("T")
 BODY_SIZE_MAX: Final = 64 * 1024**3  # bytes of one PutObject or UploadPart; S3 allows 5 GiB
 SMALL_SIZE: Final = 1024 * 1024  # a body up to this size is received completely before it is stored
 BUFFER_SIZE: Final = 16 * 1024 * 1024  # bytes of a larger body that are held until the chunk servers have them
@@ -164,7 +163,7 @@ class Source:
         return [FileRange(self.status.path, self.status.version, selected.start, len(selected))] if selected else []
 
 
-def with_source(context: Context, copy: Callable[[Source], T]) -> T:
+def with_source[T](context: Context, copy: Callable[[Source], T]) -> T:
     """Call `copy` with the request's source object, again if the source changes before the commit."""
     source_context = context.for_object(*parse_copy_source(context.request))
     for _ in range(ATTEMPTS_MAX):

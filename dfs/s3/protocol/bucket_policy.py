@@ -9,7 +9,7 @@ import re
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import Any, Final, Literal, NamedTuple, TypeAlias
+from typing import Any, Final, Literal, NamedTuple
 
 from dfs import paths
 from dfs.net.stamps import HISTORY_MARK
@@ -18,7 +18,7 @@ from dfs.rules.upload_names import UPLOADS
 from dfs.s3.protocol.documents import unique_members
 from dfs.s3.protocol.errors import S3Error
 
-Extent: TypeAlias = Literal["all", "some", ""]
+type Extent = Literal["all", "some", ""]
 POLICY_SIZE_MAX: Final = 20 * 1024  # bytes, as in S3
 PATTERNS_MAX: Final = 1000  # combinations of an action with a resource or prefix
 GET_OBJECT: Final = "s3:GetObject"

@@ -14,13 +14,11 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 from dfs.client import ClusterAccess, DfsClient
 from dfs.config import load_config
 
 FAILURES_MAX = 20
-T = TypeVar("T")
 
 
 class Writer:
@@ -59,7 +57,7 @@ class Writer:
         if got is not None and got != data:
             self.failures.append(f"{path} has {len(got)} bytes that are not the {len(data)} acknowledged ones")
 
-    def _call(self, what: str, function: Callable[[], T]) -> T | None:
+    def _call[T](self, what: str, function: Callable[[], T]) -> T | None:
         begin = time.monotonic()
         try:
             return function()

@@ -11,11 +11,10 @@ import heapq
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextvars import Context, ContextVar, copy_context
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 STEPS_MAX = 1_000_000  # callbacks per run, ten times the usual number; more indicates a busy loop
 
-T = TypeVar("T")
 _machine: ContextVar[Machine | None] = ContextVar("virtual_machine", default=None)
 
 
@@ -78,11 +77,11 @@ class Machine:
     def defer(self, handle: VirtualHandle) -> None:
         self._deferred.append(handle)
 
-    def run(self, function: Callable[..., T], *arguments: Any) -> T:
+    def run[T](self, function: Callable[..., T], *arguments: Any) -> T:
         """Call a function in this machine's context."""
         return self.context.copy().run(function, *arguments)
 
-    def spawn(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def spawn[T](self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Start a task on this machine."""
         return self._loop.create_task(coroutine, context=self.context.copy())
 
@@ -130,7 +129,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
 
     # --- running
 
-    def run(self, main: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, main: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine to completion, skipping idle time."""
         previous = asyncio._get_running_loop()
         asyncio._set_running_loop(self)
@@ -209,7 +208,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self)
 
-    def create_task(  # type: ignore[override]  # the signature differs from version to version
+    def create_task[T](  # type: ignore[override]  # the signature differs from version to version
         self, coro: Coroutine[Any, Any, T], *, name: str | None = None, context: Context | None = None
     ) -> asyncio.Task[T]:
         task = asyncio.Task(coro, loop=self, name=name, context=context)
@@ -230,7 +229,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
                 cast(Coroutine[Any, Any, Any], task.get_coro()).close()
         self._tasks.clear()
 
-    def run_in_executor(  # type: ignore[override]
+    def run_in_executor[T](  # type: ignore[override]
         self,
         executor: Any,
         func: Callable[..., T],

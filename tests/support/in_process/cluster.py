@@ -14,7 +14,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any
 
 from dfs.admin.local.ports import free_ports
 from dfs.chunk.serving.groups import GroupLookup
@@ -38,8 +38,6 @@ from dfs.rules.ids import ChunkHandle, new_server_id
 from dfs.runtime.clock import SYSTEM_CLOCK, Clock, Deadline
 from tests.support.doubles.memory_log import MemoryGroup
 from tests.support.doubles.memory_store import MemoryStore
-
-T = TypeVar("T")
 
 CAPACITY = 1 << 40  # bytes; memory is allocated only on write
 HEARTBEAT_S = 3600.0  # long enough that no server is declared late during a test
@@ -211,7 +209,7 @@ class MemoryCluster:
         state = MasterState(trash_keep_ms=int(self.config.trash_keep_s * 1000), replication=self.config.replication)
         return build_master(self.config, name, self.key, partial(self.group.join, name), state=state, clock=clock)
 
-    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the masters' event loop and return its result."""
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(30)
 

@@ -8,7 +8,7 @@ import random
 from collections.abc import Callable, Collection
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from dfs.config import ClusterConfig, MasterConfig
 from dfs.errors import DfsError
@@ -38,7 +38,6 @@ from dfs.testing.clock import FakeClock
 from tests.support.doubles.memory_log import MemoryGroup, MemoryLog
 
 MIB = 1024 * 1024
-ReplyT = TypeVar("ReplyT", bound=Message)
 
 # The background tasks that need no sockets, in the order in which simulations run them.
 GENERAL_TASKS = ("liveness", "options", "trash", "sessions", "locks", "garbage", "reports")
@@ -119,7 +118,7 @@ class MasterTrio:
             raise reply.error()
         return reply
 
-    async def expect(self, kind: type[ReplyT], message: Message, *, to: str | None = None) -> ReplyT:
+    async def expect[ReplyT: Message](self, kind: type[ReplyT], message: Message, *, to: str | None = None) -> ReplyT:
         """Send a request and assert the type of the reply."""
         reply = await self.ask(message, to=to)
         assert isinstance(reply, kind), f"expected {kind.__name__}, got {reply!r}"

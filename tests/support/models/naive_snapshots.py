@@ -6,15 +6,13 @@ are checked after a command, which is rolled back if it exceeded one.
 
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeVar
+from typing import Any
 
 from dfs import errors
 from dfs.master.state.tree import sharing
 from dfs.net import messages as m
 from dfs.paths import ROOT, is_below, join, parent, split, split_snapshot
 from tests.support.models.naive_state import HOLE, Extents, NaiveFile, NaiveState, Tree
-
-T = TypeVar("T")
 
 
 @dataclass
@@ -287,7 +285,7 @@ class NaiveWholeState(NaiveState):
             self.quotas[command.path] = NaiveQuota(names, stored_size)
 
 
-def _moved(table: dict[str, T], command: m.Rename) -> dict[str, T]:
+def _moved[T](table: dict[str, T], command: m.Rename) -> dict[str, T]:
     """Return a path-keyed table with its keys updated for a directory rename."""
     source, target = command.source, command.target
     return {target + path[len(source) :] if is_below(path, source) else path: item for path, item in table.items()}

@@ -5,9 +5,7 @@ import inspect
 import textwrap
 from collections.abc import Callable, Iterator
 from types import CodeType
-from typing import Any, NamedTuple, TypeVar
-
-TestT = TypeVar("TestT", bound=Callable[[], None])
+from typing import Any, NamedTuple
 
 
 class Mutation(NamedTuple):
@@ -54,7 +52,7 @@ class Detection(NamedTuple):
 class Mutations(list[Detection]):
     """The mutations that the tests of a module detect."""
 
-    def detects(self, function: Any, old: str, new: str) -> Callable[[TestT], TestT]:
+    def detects[TestT: Callable[[], None]](self, function: Any, old: str, new: str) -> Callable[[TestT], TestT]:
         def register(test: TestT) -> TestT:
             self.append(Detection(test, Mutation(function, old, new)))
             return test

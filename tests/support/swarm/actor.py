@@ -12,7 +12,7 @@ import random
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Any, BinaryIO, NamedTuple, TypeVar
+from typing import Any, BinaryIO, NamedTuple
 
 from botocore.credentials import Credentials
 
@@ -24,7 +24,6 @@ from tests.support.swarm.configuration import CROWD, ROOT, Configuration, home_o
 from tests.support.swarm.history import ABSENT, Error, Operation, encode
 from tests.support.swarm.interfaces import S3, Failure, Interface, Library, Mounted, as_failure, read_all
 
-T = TypeVar("T")
 WAIT_S = 40.0  # for a change to reach a mount; less than the minute for which the kernel caches it
 NAMES = ("a", "b c", "d+é", "f")  # of the files in a home directory
 SIZES = (20, 20, 3000, 3000, 9000, 70_000, 300_000)  # upper bounds: inline, pages, blocks, several chunks
@@ -115,7 +114,7 @@ class Actor:
 
     # --- choices
 
-    def pick(self, choices: Sequence[T], sticky_as: str = "") -> T:
+    def pick[T](self, choices: Sequence[T], sticky_as: str = "") -> T:
         if not choices:
             raise Skip
         previous: Any = self._previous.get(sticky_as)

@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Sequence
-from typing import TypeVar
 
 from dfs import errors
 from dfs.master.connections import Connections
@@ -20,8 +19,6 @@ PUBLISH_TIMEOUT_S = 30.0  # covers reading, verifying, writing and fsyncing a wh
 SEAL_TOKEN_MS = 600_000
 SEALS_PER_RUN = 20  # the rest wait for the next run
 
-T = TypeVar("T", bound=m.Message)
-S = TypeVar("S", m.FenceTailReply, m.PublishTailReply)
 log = get_logger(__name__)
 
 
@@ -31,7 +28,7 @@ class TailCalls:
     def __init__(self, state: MasterState, connections: Connections, clock: Clock) -> None:
         self._state, self._connections, self._clock = state, connections, clock
 
-    async def ask(self, address: str, message: m.Message, reply: type[T], timeout_s: float) -> T:
+    async def ask[T: m.Message](self, address: str, message: m.Message, reply: type[T], timeout_s: float) -> T:
         """Send one request to a chunk server; raise its error reply or the connection error."""
         deadline = Deadline.after(timeout_s)
         answer = await self._connections.call(address, message, deadline)
@@ -39,7 +36,7 @@ class TailCalls:
             raise errors.ProtocolError(f"{address} answered {type(message).__name__} with {type(answer).__name__}")
         return answer
 
-    async def ask_all(
+    async def ask_all[S: (m.FenceTailReply, m.PublishTailReply)](
         self,
         servers: Sequence[ServerId],
         message: m.Message,

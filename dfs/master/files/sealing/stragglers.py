@@ -6,17 +6,15 @@ by several seconds, until the seal leaves it out.
 
 import asyncio
 from collections.abc import Awaitable, Iterable
-from typing import Final, TypeVar
+from typing import Final
 
 from dfs.runtime.clock import Clock
 
 WAIT_MIN_S: Final = 5.0  # for the other requests, after the first has succeeded
 WAIT_FACTOR: Final = 3  # times the duration of that request, if that is longer
 
-T = TypeVar("T")
 
-
-async def gather_without_stragglers(requests: Iterable[Awaitable[T | None]], clock: Clock) -> list[T | None]:
+async def gather_without_stragglers[T](requests: Iterable[Awaitable[T | None]], clock: Clock) -> list[T | None]:
     """Return the results in order. None stands for a request that failed, or was cancelled for its slowness."""
     begun_s, tasks = clock.monotonic(), [asyncio.ensure_future(request) for request in requests]
     pending = set(tasks)

@@ -5,7 +5,7 @@ write or truncation at or beyond the end of a file, and a new mtime for a direct
 requires that no other key gains the write right on the file through the new name.
 """
 
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -17,10 +17,8 @@ from dfs.net import messages as m
 from dfs.paths import join, shown
 from dfs.rules.upload_names import UPLOADS, id_at, id_of_part, is_in_upload, owner_of
 
-MessageT = TypeVar("MessageT", bound=m.Message)
 
-
-def without_overwrite(key: m.KeyRecord, request: MessageT) -> MessageT:
+def without_overwrite[MessageT: m.Message](key: m.KeyRecord, request: MessageT) -> MessageT:
     """Return a batch that replaces no file unless the key may, not even one that the same batch has created."""
     return replace(request, overwrite=False) if _is_reduced(key, request) else request
 

@@ -5,7 +5,7 @@ nothing, and its errors do not depend on anything outside the key's directory.
 """
 
 from collections.abc import Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from dfs.errors import AccessDenied, AuthenticationFailed, LimitExceeded, NotFound
 from dfs.master.state import error_texts
@@ -26,7 +26,6 @@ from dfs.net.stamps import HISTORY_MARK
 from dfs.paths import INODE_MARK, SNAPSHOTS_MARK, is_below, shown, split, split_inode
 from dfs.rules.feature_level import LEVEL_EFFECTS, LEVEL_KEY_LIMITS
 
-MessageT = TypeVar("MessageT", bound=m.Message)
 KEY_TAILS_MAX: Final = OPEN_TAILS_MAX // KEY_SHARE
 
 _REASONS: Final = {
@@ -92,7 +91,7 @@ def _rights(key: m.KeyRecord, request: m.Message) -> Rights:
     return operation.rights
 
 
-def authorize(parts: StateParts, key: m.KeyRecord, request: MessageT) -> MessageT:
+def authorize[MessageT: m.Message](parts: StateParts, key: m.KeyRecord, request: MessageT) -> MessageT:
     """Return a key's request with its paths resolved and its attributes restricted, or raise `AccessDenied`.
 
     Also raise the errors of `request_paths.followed`.
@@ -187,7 +186,7 @@ def _own_directory(key: m.KeyRecord, need: Need) -> AccessDenied:
     return _denied(key, need.rights, need.path or "", "a key cannot remove, rename or replace its own directory")
 
 
-def authorize_caller(parts: StateParts, message: MessageT, caller: Caller) -> MessageT:
+def authorize_caller[MessageT: m.Message](parts: StateParts, message: MessageT, caller: Caller) -> MessageT:
     """Return a caller's request with its paths resolved; check it with `authorize` unless it is a node's."""
     if caller.is_node:
         return followed(parts, message)

@@ -8,7 +8,7 @@ It may create whiteouts, as any Linux user may: their device number is 0:0, and 
 import stat
 from collections.abc import Callable, Iterable
 from itertools import chain, islice
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -30,8 +30,6 @@ from dfs.paths import shown
 from dfs.rules import acl
 from dfs.rules.feature_level import LEVEL_WHITEOUTS
 
-MessageT = TypeVar("MessageT", bound=m.Message)
-
 _ACLS: Final = (acl.ACCESS, acl.DEFAULT)
 _DEVICES: Final = (stat.S_IFCHR, stat.S_IFBLK)
 
@@ -43,7 +41,7 @@ def is_settable(xattr: str) -> bool:
 # --- before the command
 
 
-def restricted(parts: StateParts, key: m.KeyRecord, request: MessageT) -> MessageT:
+def restricted[MessageT: m.Message](parts: StateParts, key: m.KeyRecord, request: MessageT) -> MessageT:
     """Return a resolved request with the attributes that the key may set, or raise `AccessDenied`."""
     declared = COMMANDS.get(type(request))
     if declared is None:

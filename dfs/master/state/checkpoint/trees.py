@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, groupby
 from operator import lt
-from typing import Final, TypeAlias
+from typing import Final
 
 from msgspec.structs import astuple
 
@@ -30,7 +30,7 @@ from dfs.paths import check_name
 from dfs.rules.feature_level import LEVEL_ATTRIBUTES, LEVEL_INODES
 from dfs.rules.ids import ID_SIZE
 
-AnyNodeRow: TypeAlias = NodeRow | FullNodeRow
+type AnyNodeRow = NodeRow | FullNodeRow
 NODE_PIECES: Final = (Nodes, FullNodes, InodeNodes)
 RUN_SIZE = 1024  # a run of shared entries counts as this many bytes, plus one per entry, to bound a piece's load time
 INCREMENTAL_COPY_NAME = "separation"  # name of the root row of an incremental copy; part of the format

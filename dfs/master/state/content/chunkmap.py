@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import islice
-from typing import Final, TypeAlias, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -29,8 +29,7 @@ from dfs.rules.ids import ID_SIZE, ChunkHandle, ServerId, id_text
 CHUNK_LENGTH_MAX = PAYLOAD_SIZE_MAX  # bytes
 SETS_PER_PIECE = 300  # replica sets checked before yielding to the event loop: about 3 ms
 FREE_STEP_MAX = 4_000  # objects of a replaced state that are freed per step: about 1 ms
-KeyT = TypeVar("KeyT")
-Tally: TypeAlias = tuple[int, int, int, int, int]  # registered, live and target replicas; chunk count; bytes
+type Tally = tuple[int, int, int, int, int]  # registered, live and target replicas; chunk count; bytes
 _INTERNED_SHARDS = 16
 _SHARDS = 256  # indexed by the first byte of the handle, which is random
 
@@ -285,7 +284,7 @@ class ChunkMap:
         """Return the replica sets of the members of erasure groups."""
         return [found for sets in self._coded_sets.values() for found in sets.values()]
 
-    def select(
+    def select[KeyT](
         self, handles: Iterable[ChunkHandle], wanted: Mapping[tuple[tuple[ServerId, ...], int], KeyT]
     ) -> list[tuple[ChunkHandle, KeyT]]:
         """Return (handle, value in `wanted`) for each chunk whose (servers, replication factor) is in `wanted`."""

@@ -7,7 +7,7 @@ into a new tree. Replacing a small range thus creates one page per level, and co
 
 from collections.abc import Iterator, Sequence
 from itertools import islice
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 
@@ -40,7 +40,7 @@ class Page(msgspec.Struct, gc=False, eq=False):
         return len(self.children) or self.count
 
 
-Piece: TypeAlias = Packable | Page
+type Piece = Packable | Page
 
 
 def leaf(records: bytes) -> Page:

@@ -15,7 +15,7 @@ A record with the handle `HOLE` has no chunk and reads as zeros.
 
 import struct
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from dfs.master.state.views import Extent
 from dfs.rules.ids import ID_SIZE, ChunkHandle
@@ -25,7 +25,7 @@ EXTENTS_MAX = 262_144  # per flat list: 7 MiB when packed, or 16 TiB of data in 
 HOLE = ChunkHandle(bytes(ID_SIZE))  # never allocated to a chunk
 RECORD = struct.Struct("<16sIQ")  # handle, offset in the chunk, end offset in the file
 PAGED = struct.Struct("<QQQ")  # number of the root page, extent count, layout revision
-Packable: TypeAlias = tuple[ChunkHandle, int, int]  # handle, offset in the chunk, length; an `Extent` qualifies
+type Packable = tuple[ChunkHandle, int, int]  # handle, offset in the chunk, length; an `Extent` qualifies
 _END = struct.Struct("<Q")
 
 

@@ -11,7 +11,7 @@ import stat
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -42,7 +42,7 @@ from dfs.rules.ids import ID_SIZE
 TIME_AHEAD_MAX_MS: Final = 1000  # how far the time of a change may be ahead of the cluster time
 MORE_EXTENTS_MAX: Final = 64  # in one batch, so that the data of a change fits in a flat extent list
 
-Execute: TypeAlias = Callable[[m.Mutation, Handler], m.Message]  # authorizes a mutation, and applies it with a handler
+type Execute = Callable[[m.Mutation, Handler], m.Message]  # authorizes a mutation, and applies it with a handler
 
 
 class _Step(NamedTuple):

@@ -25,7 +25,7 @@ handlers are also listed in the `component()` of their class.
 import enum
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -37,13 +37,10 @@ from dfs.master.state.versions.rule import Effect
 from dfs.net import messages as m
 from dfs.net.parts import NewChunk
 
-Handler: TypeAlias = Callable[[StateParts, Any], m.Message]
-HandlerT = TypeVar("HandlerT", bound=Handler)
-MutationT = TypeVar("MutationT", bound=m.Mutation)
-FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
-Selector: TypeAlias = str | Callable[[Any], Sequence[str]]  # a path field, or a function that returns a command's paths
-ChunkSelector: TypeAlias = str | Callable[[Any], Sequence[NewChunk]]  # the same for the chunks that it commits
-Versions: TypeAlias = Mapping[str, Effect] | EffectsOf  # the effect at each path field, or a function
+type Handler = Callable[[StateParts, Any], m.Message]
+type Selector = str | Callable[[Any], Sequence[str]]  # a path field, or a function that returns a command's paths
+type ChunkSelector = str | Callable[[Any], Sequence[NewChunk]]  # the same for the chunks that it commits
+type Versions = Mapping[str, Effect] | EffectsOf  # the effect at each path field, or a function
 
 # With these fields, an access key could act as another client or user.
 _IDENTITY_FIELDS: Final = frozenset({"holder", "delegate", "key_id", "creator", "whiteout"})
@@ -126,7 +123,7 @@ OPERATIONS: Final[dict[type[m.Message], Operation]] = {}  # complete once dfs.ma
 COMMANDS: Final[dict[type[m.Message], Command]] = {}  # complete once dfs.master.state.handlers.table is imported
 
 
-def mutation(
+def mutation[HandlerT: Handler](
     kind: type[m.Mutation],
     *,
     since: int | Since,
@@ -177,7 +174,7 @@ def mutation(
     return register
 
 
-def leader_command(
+def leader_command[HandlerT: Handler](
     kind: type[m.Message],
     *,
     since: int,
@@ -210,7 +207,7 @@ def leader_command(
     return register
 
 
-def request(
+def request[FunctionT: Callable[..., Any]](
     kind: type[m.Message], *, paths: Mapping[str, Lookup], rights: Rights | None, is_audited: bool, is_counted: bool
 ) -> Callable[[FunctionT], FunctionT]:
     """Declare the handler of a request that is not itself logged. For `paths` and `rights`, see `mutation`.
@@ -223,7 +220,7 @@ def request(
     return lambda handler: handler
 
 
-def read(
+def read[FunctionT: Callable[..., Any]](
     kind: type[m.Message], *, paths: Mapping[str, Lookup], rights: Rights | None, is_counted: bool
 ) -> Callable[[FunctionT], FunctionT]:
     """Declare the handler of a request that only reads the state, and is therefore not audited; see `request`."""
@@ -248,7 +245,7 @@ def new_chunks_of(command: m.Message) -> Sequence[NewChunk]:
     return getattr(command, selector) if isinstance(selector, str) else selector(command)
 
 
-def with_new_chunks(command: MutationT, chunks: Iterable[NewChunk]) -> MutationT:
+def with_new_chunks[MutationT: m.Mutation](command: MutationT, chunks: Iterable[NewChunk]) -> MutationT:
     """Return a mutation with `chunks` in place of those that it commits."""
     name = COMMANDS[type(command)].new_chunks
     assert isinstance(name, str), f"{type(command).__name__} commits no chunks"

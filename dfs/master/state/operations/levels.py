@@ -1,7 +1,5 @@
 """What the leader does to a command before it proposes it, so that every master in the cluster understands it."""
 
-from typing import TypeVar
-
 from msgspec.structs import replace
 
 from dfs import errors
@@ -17,8 +15,6 @@ from dfs.rules.feature_level import (
     LEVEL_INODES,
     LEVEL_WRITE_BACK,
 )
-
-MutationT = TypeVar("MutationT", bound=m.Mutation)
 
 
 def require_level(level: int, command: m.Message) -> None:
@@ -46,7 +42,7 @@ def needed_level(command: m.Message) -> int:
     return max([since.level, *levels])
 
 
-def in_logged_form(mutation: MutationT, level: int, replication: int) -> MutationT:
+def in_logged_form[MutationT: m.Mutation](mutation: MutationT, level: int, replication: int) -> MutationT:
     """Return a client's mutation without the optional fields that the feature level lacks.
 
     Files get the leader's default `replication` here, because the state machine must not read the local configuration.
@@ -68,7 +64,7 @@ def in_logged_form(mutation: MutationT, level: int, replication: int) -> Mutatio
     return mutation
 
 
-def _without_drafts(mutation: MutationT) -> MutationT:
+def _without_drafts[MutationT: m.Mutation](mutation: MutationT) -> MutationT:
     if isinstance(mutation, m.WriteBack):
         return replace(mutation, changes=tuple(replace(it, draft=b"") for it in mutation.changes))
     return replace(mutation, call=replace(mutation.call, draft=b"")) if mutation.call.draft else mutation

@@ -5,7 +5,7 @@ only resolved paths, except in the fields that their declarations mark as `LITER
 """
 
 from collections.abc import Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -24,14 +24,12 @@ from dfs.net.stamps import split_version
 from dfs.paths import INODE_MARK, ROOT, shown, split, split_inode
 from dfs.rules.feature_level import LEVEL_INODES
 
-MessageT = TypeVar("MessageT", bound=m.Message)
-
 
 def takes_inode_paths(message: m.Message) -> bool:
     return any(lookup.is_resolved for lookup in OPERATIONS[type(message)].paths.values())
 
 
-def followed(parts: StateParts, message: MessageT, key: m.KeyRecord | None = None) -> MessageT:
+def followed[MessageT: m.Message](parts: StateParts, message: MessageT, key: m.KeyRecord | None = None) -> MessageT:
     """Return `message` with its paths resolved. For an access key, call `authorization.authorize` instead.
 
     Raise `LinkLoop`, `NotFound`, `Conflict` (an inode no longer exists) or `Overloaded` (a path is being restored or
@@ -43,7 +41,7 @@ def followed(parts: StateParts, message: MessageT, key: m.KeyRecord | None = Non
     return resolved
 
 
-def _resolved(parts: StateParts, message: MessageT, within: Subtree | None) -> MessageT:
+def _resolved[MessageT: m.Message](parts: StateParts, message: MessageT, within: Subtree | None) -> MessageT:
     if getattr(message, "root_depth", None) is not None:  # an object request follows no links and takes no inodes
         for path in _object_paths(message):
             split(path)

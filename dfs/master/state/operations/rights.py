@@ -5,7 +5,7 @@ dfs.master.state.access.authorization enforces it. docs/reference/access.md list
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from dfs.errors import AccessDenied
 from dfs.master.state.parts import StateParts
@@ -25,8 +25,8 @@ class Attempt(NamedTuple):
     path: str
 
 
-Effect: TypeAlias = Callable[[Attempt], bool]  # see dfs.master.state.operations.effects
-Confine: TypeAlias = Callable[[StateParts, m.KeyRecord, Any], Any]  # see dfs.master.state.operations.identities
+type Effect = Callable[[Attempt], bool]  # see dfs.master.state.operations.effects
+type Confine = Callable[[StateParts, m.KeyRecord, Any], Any]  # see dfs.master.state.operations.identities
 
 
 class Need(NamedTuple):

@@ -7,7 +7,7 @@ at the declared paths. Afterwards it stores the copies of the files that have ch
 import hashlib
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from dfs.errors import InvalidArgument
 from dfs.master.state.operations.effects import find
@@ -24,8 +24,8 @@ from dfs.net.attributes import Attributes
 from dfs.net.stamps import UNLOCKED, VersionLock, Written, stored_stamp
 from dfs.paths import SNAPSHOTS_MARK, is_below, parent, shown
 
-Effects: TypeAlias = Mapping[str, Effect]  # by path
-EffectsOf: TypeAlias = Callable[[StateParts, Any, Any], Effects]  # of a command, as it was sent and as resolved
+type Effects = Mapping[str, Effect]  # by path
+type EffectsOf = Callable[[StateParts, Any, Any], Effects]  # of a command, as it was sent and as resolved
 
 
 def by_handler(_parts: StateParts, _sent: object, _found: object) -> Effects:

@@ -6,7 +6,7 @@ name that sorts after the directory's keys. A page costs O(page size), wherever 
 """
 
 from collections.abc import Iterator
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from dfs.errors import InvalidArgument, NotADirectory, NotFound
 from dfs.master.state.implicit_directories import is_key, require_root
@@ -23,9 +23,6 @@ from dfs.rules.key_order import common_prefix, successor
 from dfs.rules.partial_names import is_saved_upload
 
 VISITED_MAX: Final = 5000  # nodes per page, including those that are not keys
-
-
-RequestT = TypeVar("RequestT", bound=m.ListObjects)
 
 
 def check_listing(parts: StateParts, request: m.ListObjects) -> None:
@@ -49,7 +46,7 @@ def list_objects(parts: StateParts, request: m.ListObjects) -> m.ListObjectsRepl
     return m.ListObjectsReply(statuses_of(page.entries), tuple(page.prefixes), start, page.open_tails(parts))
 
 
-class Page(Generic[RequestT]):
+class Page[RequestT: m.ListObjects]:
     """The content and the limits of one reply."""
 
     def __init__(self, request: RequestT) -> None:

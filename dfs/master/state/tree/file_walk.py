@@ -7,7 +7,7 @@ throughout is returned exactly once. A page costs O(page size), even in a direct
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from dfs.master.state.content import extents
 from dfs.master.state.content.extent_pages import PageTable
@@ -18,7 +18,6 @@ from dfs.net.stamps import HISTORY, HISTORY_MARK
 
 PATHS_SIZE_MAX = 1024 * 1024  # total characters of the paths in a page, so that the reply fits in a frame
 _PEEK, _PEEK_MAX = 16, 256  # initial and maximum number of entries fetched from a directory per batch
-FoundT = TypeVar("FoundT", bound=Node)
 
 
 class FoundFile(NamedTuple):
@@ -99,7 +98,9 @@ def visible_in(directory: Directory, name: str) -> Iterator[tuple[str, Node]]:
     return without_history(directory, entries_in(directory, name))
 
 
-def without_history(directory: Directory, entries: Iterator[tuple[str, FoundT]]) -> Iterator[tuple[str, FoundT]]:
+def without_history[FoundT: Node](
+    directory: Directory, entries: Iterator[tuple[str, FoundT]]
+) -> Iterator[tuple[str, FoundT]]:
     """Filter entries of a directory. One that is not versioned costs nothing per entry."""
     return (it for it in entries if it[0] != HISTORY) if has_history(directory) else entries
 
@@ -113,7 +114,7 @@ def has_old_versions(directory: Directory) -> bool:
     return any(name < HISTORY for name, _ in directory.entries.page(HISTORY_MARK, 1)[0])
 
 
-def walk_after(
+def walk_after[FoundT: Node](
     root: Directory, after: str, children: Callable[[Directory, str], Iterator[tuple[str, FoundT]]]
 ) -> Iterator[tuple[str, FoundT]]:
     """Like `entries_after`, but visit only what `children(directory, after_name)` yields for each directory."""

@@ -15,15 +15,12 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import filterfalse, islice
-from typing import Generic, TypeAlias, TypeGuard, TypeVar
+from typing import TypeGuard
 
 import msgspec
 
 from dfs.master.state.tree.share_counts import ShareCounts
 from dfs.net.attributes import DIRECTORY, Attributes
-
-NodeT = TypeVar("NodeT")
-FoundT = TypeVar("FoundT")
 
 BLOCK_MAX = 64  # names per block; a larger block is split. An insertion copies the block, which takes 2 microseconds
 _NUL = b"\0"
@@ -33,7 +30,7 @@ _PAST = b"\0\xff"  # name + _PAST sorts after any block that starts with the nam
 NANOSECONDS = tuple(range(1000))  # shared int objects for `mtime_rest_ns`, which saves 32 bytes per file
 
 
-class EntryTable(Generic[NodeT]):
+class EntryTable[NodeT]:
     """The entries of a directory: a sorted map from name to node, stored in blocks of consecutive names.
 
     There is always at least one block, and a block is empty only if it is the only one. `sharers` is the number of
@@ -217,7 +214,9 @@ class EntryTable(Generic[NodeT]):
         """Return all names in order, each preceded by a NUL byte."""
         return b"".join([names[:-1] for names in self._names])
 
-    def select(self, is_wanted: Callable[[NodeT], TypeGuard[FoundT]], after: str) -> Iterator[tuple[str, FoundT]]:
+    def select[FoundT](
+        self, is_wanted: Callable[[NodeT], TypeGuard[FoundT]], after: str
+    ) -> Iterator[tuple[str, FoundT]]:
         """Yield the directory entries after the name `after` whose node passes `is_wanted`.
 
         Blocks of names without a match are not decoded.
@@ -429,7 +428,7 @@ class Directory:
         return True
 
 
-Node: TypeAlias = File | Directory
+type Node = File | Directory
 
 
 def _is_directory(node: Node) -> TypeGuard[Directory]:

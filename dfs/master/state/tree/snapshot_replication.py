@@ -11,7 +11,7 @@ import heapq
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
 from operator import itemgetter
-from typing import TypeAlias, TypeGuard
+from typing import TypeGuard
 
 from dfs.master.state.content.chunkmap import ChunkMap
 from dfs.master.state.tree.file_walk import entries_in
@@ -19,7 +19,7 @@ from dfs.master.state.tree.nodes import Directory, EntryTable, File, Node, node_
 from dfs.master.state.tree.sharing import Sharing, share
 from dfs.net.attributes import with_replication
 
-Names: TypeAlias = tuple[str, ...]  # the components of a path, relative to the root of each snapshot
+type Names = tuple[str, ...]  # the components of a path, relative to the root of each snapshot
 
 
 def paths_after(roots: Sequence[Directory], after: Names) -> Iterator[tuple[Names, list[Node]]]:

@@ -1,6 +1,6 @@
 """The content of a chunk or a file. Data has no bytes, so content is a sequence of ranges of clients' writes."""
 
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 ZEROS = "zeros"  # stands for the write in a hole
 
@@ -16,7 +16,7 @@ class Piece(NamedTuple):
         return f"{self.write}[{self.start}:{self.stop}]"
 
 
-Content: TypeAlias = tuple[Piece, ...]
+type Content = tuple[Piece, ...]
 
 
 def size_of(content: Content) -> int:

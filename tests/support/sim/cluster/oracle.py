@@ -19,7 +19,7 @@ import contextlib
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from dfs.master.state import commands as c
 from dfs.master.state.parts import StateParts
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from tests.support.sim.cluster.log import Replication
     from tests.support.sim.cluster.masters import SimMaster
 
-Copies: TypeAlias = Callable[[ChunkHandle], list[Copy]]
+type Copies = Callable[[ChunkHandle], list[Copy]]
 VERIFIED_S = 6.0  # how long before its order the verification for a tail may have taken place
 COMMIT_S = 2.0  # how long before its commit a leader may have decided on a command
 

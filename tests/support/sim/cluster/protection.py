@@ -11,7 +11,7 @@ import dataclasses
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from itertools import combinations
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from tests.support.sim.cluster.cluster import SimCluster
     from tests.support.sim.cluster.oracle import Oracle
 
-Holders: TypeAlias = Callable[[ChunkHandle], list[SimServer]]
+type Holders = Callable[[ChunkHandle], list[SimServer]]
 
 
 class Tolerance(NamedTuple):

@@ -1,7 +1,7 @@
 """The first steps of directed tests on a simulated cluster."""
 
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeAlias
+from typing import Any
 from unittest.mock import patch
 
 from dfs.master.files import writers
@@ -15,7 +15,7 @@ from tests.support.sim.cluster.masters import SimMaster
 from tests.support.sim.cluster.metadata import Image
 from tests.support.sim.cluster.servers import SimServer
 
-Scenario: TypeAlias = Callable[[SimCluster], Awaitable[None]]
+type Scenario = Callable[[SimCluster], Awaitable[None]]
 POLL_S = 0.02
 
 

@@ -27,7 +27,7 @@ def type_positions(tree: ast.AST) -> Iterator[ast.AST]:
     """Yield the expressions in which a message class is only a type, so that nothing can call it from there."""
     for node in ast.walk(tree):
         match node:
-            case ast.AnnAssign(annotation=ast.Name("TypeAlias"), value=ast.Subscript() as value):
+            case ast.TypeAlias(value=ast.Subscript() as value):
                 yield from ast.walk(value)
             case ast.AnnAssign(target=ast.Name(name), value=ast.Tuple(elts)) if name.endswith("_MESSAGES"):
                 yield from elts  # a table of request types
@@ -110,7 +110,7 @@ def test_no_module_bypasses_the_deletion_rule():
         "DeleteReplica(handle)",
         "from dfs.net.parts import DeleteReplica as Order",
         "Order = m.DeleteDamaged",
-        "Order: TypeAlias = m.DeleteDamaged",
+        "type Order = m.DeleteDamaged",
         "orders = map(DeleteReplica, handles)",
         "getattr(m, 'DeleteStored')(token, handles)",
         "calls.call(server, m.DeleteStored(token, handles), m.DeleteStoredReply)",

@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine, Iterator, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 from dfs.rules.ids import ChunkHandle
 from tests.support.in_process.masters import MIB
@@ -17,7 +17,7 @@ SNAPSHOTS = ("one", "two")
 DURATION_S = 80  # until the faults end
 SERVERS_MAX = 12
 
-Event: TypeAlias = Callable[["Run"], Coroutine[Any, Any, None]]
+type Event = Callable[["Run"], Coroutine[Any, Any, None]]
 
 
 class Events(dict[str, tuple[Event, int]]):

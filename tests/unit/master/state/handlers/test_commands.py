@@ -2,7 +2,7 @@
 
 import itertools
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -30,7 +30,6 @@ from dfs.rules.feature_level import LEVEL, LEVEL_EMPTY_TARGETS
 from dfs.rules.ids import ChunkHandle, ServerId, SessionId
 
 SERVERS = [ServerId(bytes([number]) * 16) for number in (1, 2, 3, 4)]
-MessageT = TypeVar("MessageT", bound=m.Message)
 
 
 class Master:
@@ -56,7 +55,9 @@ class Master:
             make(parts.CallId(SessionId(b"s" * 16), self.sequence, self.sequence), *args, **kwargs)
         )
 
-    def ok(self, reply_type: type[MessageT], command: type[m.Mutation], *args: Any, **kwargs: Any) -> MessageT:
+    def ok[MessageT: m.Message](
+        self, reply_type: type[MessageT], command: type[m.Mutation], *args: Any, **kwargs: Any
+    ) -> MessageT:
         reply = self.call(command, *args, **kwargs)
         assert isinstance(reply, reply_type), reply
         return reply

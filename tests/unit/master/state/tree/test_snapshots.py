@@ -5,7 +5,7 @@ import shlex
 import sys
 from collections.abc import Callable, Iterable
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import pytest
@@ -26,7 +26,6 @@ from dfs.rules.ids import ChunkHandle, ServerId, SessionId
 
 SERVERS = [ServerId(bytes([number]) * 16) for number in (1, 2, 3)]
 SESSION = SessionId(b"s" * 16)
-MessageT = TypeVar("MessageT", bound=m.Message)
 
 # A checkpoint in the format that predates snapshots, with /d/f, /d/e/g, /i (a copy of /d/f) and /h in the trash.
 OLD_DUMP = (
@@ -62,7 +61,9 @@ class Master:
         make: Callable[..., m.Message] = command
         return self.apply(make(parts.CallId(SESSION, self.sequence, self.sequence), *args, **kwargs))
 
-    def ok(self, reply_type: type[MessageT], command: type[m.Mutation], *args: Any, **kwargs: Any) -> MessageT:
+    def ok[MessageT: m.Message](
+        self, reply_type: type[MessageT], command: type[m.Mutation], *args: Any, **kwargs: Any
+    ) -> MessageT:
         reply = self.call(command, *args, **kwargs)
         assert isinstance(reply, reply_type), reply
         self.state.check_invariants()
