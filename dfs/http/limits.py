@@ -113,7 +113,7 @@ class LimitedProtocol(StrictProtocol):
         self.stalled.stop()
         super().connection_lost(exc)
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes | memoryview) -> None:
         self._unparsed_size += len(data)
         if not self._owes_response and (self._receiving is not None or self._is_discarding):
             self._unread_size += len(data)

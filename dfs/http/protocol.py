@@ -77,7 +77,7 @@ class _ResponseTransport:
                 self._head = data
                 return
         if self._head:
-            # From Python 3.12 on, asyncio never removes an empty buffer, and its event loop spins.
+            # asyncio never removes an empty buffer, and its event loop spins.
             self._transport.writelines((self._head, data) if data else (self._head,))
             self._head = b""
         else:
@@ -111,7 +111,7 @@ class StrictProtocol(HttpToolsProtocol):
 
     # --- parsing ----------------------------------------------------------------------------------------
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes | memoryview) -> None:
         self._unset_keepalive_if_required()
         while not self._is_discarding:
             try:
@@ -157,6 +157,8 @@ class StrictProtocol(HttpToolsProtocol):
         )
         self.scope["state"][RECEPTION] = reception
         super().on_headers_complete()
+        if self.parser.should_upgrade() and self.scope["method"] != "CONNECT":  # uvicorn assumes that the body is lost
+            self.cycle.keep_alive = self.scope["http_version"] == "1.1" and self.parser.should_keep_alive()
         self._receiving = reception
         if len(self.pipeline) >= PIPELINE_MAX:
             self.cycle.keep_alive = False
