@@ -107,7 +107,10 @@ def wait_ready(descriptors: Sequence[int], wait_s: float, *, is_sending: bool = 
 def set_keepalive(sock: socket.socket, idle_s: int, interval_s: int, probes: int) -> None:
     """Enable TCP keepalive, with those of the parameters that the system supports."""
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    idle = socket.TCP_KEEPALIVE if sys.platform == "darwin" else socket.TCP_KEEPIDLE
+    if sys.platform == "darwin":
+        idle = socket.TCP_KEEPALIVE
+    else:
+        idle = socket.TCP_KEEPIDLE
     for option, value in ((idle, idle_s), (socket.TCP_KEEPINTVL, interval_s), (socket.TCP_KEEPCNT, probes)):
         with contextlib.suppress(OSError):
             sock.setsockopt(socket.IPPROTO_TCP, option, value)

@@ -6,8 +6,6 @@ from importlib.resources.abc import Traversable
 from pathlib import PurePath
 from typing import Final
 
-from dfs.system import presence
-
 type StaticFile = tuple[dict[str, str], bytes]  # headers and content
 
 _TYPES: Final = {
@@ -28,8 +26,8 @@ def load() -> dict[str, StaticFile]:
 
 
 def _read(directory: Traversable, path: str, headers: dict[str, str]) -> Iterator[tuple[str, StaticFile]]:
-    for file in directory.iterdir():
-        if presence.is_dir(file):  # a library, whose version is in this name
-            yield from _read(file, f"{path}/{file.name}", _CACHED)
-        elif kind := _TYPES.get(PurePath(file.name).suffix):
-            yield f"{path}/{file.name}", (headers | {"Content-Type": f"{kind}; charset=utf-8"}, file.read_bytes())
+    for entry in directory.iterdir():
+        if entry.is_dir():  # a library, whose version is in this name
+            yield from _read(entry, f"{path}/{entry.name}", _CACHED)
+        elif kind := _TYPES.get(PurePath(entry.name).suffix):
+            yield f"{path}/{entry.name}", (headers | {"Content-Type": f"{kind}; charset=utf-8"}, entry.read_bytes())

@@ -139,8 +139,8 @@ def _ask(master: MasterConfig, key: ClusterKey) -> MasterCondition:
             cluster = _cluster_status(channel) if role == "leader" else None
     except DfsError as error:
         is_running = bool(role) or isinstance(error, AuthenticationFailed)
-        presence = Presence.RUNNING if is_running else Presence.SILENT
-        return MasterCondition(master, is_local, presence, role, problem=error.message)
+        found = Presence.RUNNING if is_running else Presence.SILENT
+        return MasterCondition(master, is_local, found, role, problem=error.message)
     copy = MetadataCopy(CopyKind.RUNNING, reply.summary, master=master)
     found = MasterCondition(master, is_local, Presence.RUNNING, role, copy, is_excluded=bool(status.excluded))
     if cluster is None:
@@ -162,17 +162,15 @@ def _newer_copies(status: m.GetClusterStatusReply) -> tuple[m.NewerCopy, ...]:
 
 def _read_stopped(master: MasterConfig) -> MasterCondition:
     """Describe a master of this machine that does not respond."""
-    copy, presence, problem = None, Presence.STOPPED, ""
+    copy, found, problem = None, Presence.STOPPED, ""
     try:
         if presence.exists(master.data_dir / RAFT_DIRECTORY):
             copy = _read_path(master.data_dir, master)
     except ConfigError:
-        presence, problem = Presence.RUNNING, MAY_BE_LOADING
+        found, problem = Presence.RUNNING, MAY_BE_LOADING
     except DfsError as error:
         problem = error.message
     except OSError as error:
         problem = f"cannot read {master.data_dir}: {error.strerror}"
     is_excluded = _is_outvoted(master.data_dir)
-    return MasterCondition(
-        master, is_local=True, presence=presence, copy=copy, problem=problem, is_excluded=is_excluded
-    )
+    return MasterCondition(master, is_local=True, presence=found, copy=copy, problem=problem, is_excluded=is_excluded)

@@ -53,7 +53,7 @@ def test_unreachable_entry_is_an_error(tmp_path: Path, look, code: int) -> None:
 
 
 def test_source_does_not_use_the_methods_that_hide_errors() -> None:
-    """Use dfs.system.presence. The methods of `os.DirEntry` hide nothing, so a variable `entry` may use them."""
+    """Use dfs.system.presence. A variable `entry` is exempt: it is an `os.DirEntry` or a package resource."""
     found = []
     for path in PACKAGE.rglob("*.py"):
         name = str(path.relative_to(PACKAGE))
