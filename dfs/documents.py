@@ -5,15 +5,14 @@ Their keys are stable.
 
 import stat
 from collections.abc import Container, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from dfs.paths import decode_name
 from dfs.rules.formatting import utc_time
-
-if TYPE_CHECKING:
-    from dfs.net import messages as m
-    from dfs.net.parts import FileStatus, QuotaStatus, SnapshotStatus, TrashEntry
-    from dfs.net.security.access_key import AccessKey
+lazy from dfs.net import messages as m
+lazy from dfs.net.messages import KeyRights, SpaceUsage, period_length_s
+lazy from dfs.net.parts import FileStatus, QuotaStatus, SnapshotStatus, TrashEntry
+lazy from dfs.net.security.access_key import AccessKey
 
 type Json = dict[str, Any]
 
@@ -115,8 +114,6 @@ def snapshot_json(snapshot: SnapshotStatus) -> Json:
 
 
 def schedule_json(schedule: m.ScheduleStatus) -> Json:
-    from dfs.net.messages import period_length_s  # noqa: PLC0415 - keeps the startup of the command line short
-
     return {
         **fields(schedule, "directory period keep snapshot_count due_ms"),
         "period_s": period_length_s(schedule.period),
@@ -160,8 +157,6 @@ def mirror_json(mirror: m.MirrorStatus, now_ms: int) -> Json:
 
 def key_json(key: m.KeyRecord, now_ms: int = 0) -> Json:
     """Describe a key. Its status is that at `now_ms`, by default at the time of its last change."""
-    from dfs.net.messages import KeyRights  # noqa: PLC0415 - keeps the startup of the command line short
-
     return {
         "name": key.name,
         "id": key.key_id.hex(),
@@ -228,8 +223,6 @@ def df_json(status: m.GetClusterStatusReply, capacity: int, free: int) -> Json:
 
 def usage_json(status: m.CompactionStatus) -> Json:
     """Return the survey's figures, which are None before the first survey. Their age is 0 while they are current."""
-    from dfs.net.messages import SpaceUsage  # noqa: PLC0415 - keeps the startup of the command line short
-
     if status.usage is None:
         return dict.fromkeys((*SpaceUsage.__struct_fields__, "usage_age_s"))
     age_s = round(status.usage_age_s, 3) if status.is_usage_stale else 0.0

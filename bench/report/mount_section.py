@@ -7,6 +7,10 @@ from itertools import product
 from pathlib import Path
 from typing import Any, Final
 
+lazy import matplotlib as mpl
+lazy from matplotlib.figure import Figure as Chart
+lazy from matplotlib.ticker import NullLocator
+
 from bench.groups import CHUNK_SERVERS, MASTERS
 from bench.harness.aims import DFS, PEER, RELAXED, RELAXED_OPTIONS
 from bench.harness.figures import Figure, Report
@@ -145,10 +149,6 @@ def _headline(report: Report, link: str, title: str, candidates: Sequence[str]) 
 
 def draw(report: Report, path: Path) -> None:
     """Draw a panel for each link and peer. A bar is a median ratio, and its whiskers are the minimum and maximum."""
-    import matplotlib as mpl  # noqa: PLC0415 - optional dependency
-    from matplotlib.figure import Figure as Chart  # noqa: PLC0415
-    from matplotlib.ticker import NullLocator  # noqa: PLC0415
-
     labels, peers, links, height = _labels(report), _peers(report), report.round_trips_s, 0.8 / len(MODES)
     with mpl.rc_context({"svg.hashsalt": "performance", "svg.fonttype": "none", "font.size": 10}):
         chart = Chart(figsize=(11.0, 1.0 + 3.5 * len(links)), layout="constrained")

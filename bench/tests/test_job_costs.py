@@ -102,7 +102,7 @@ def excessive_costs(inputs, work, cluster, limits, totals, python_calls):
     for job in (job for job in everyday.runnable_jobs() if job.workload in limits):
         meter = CountingMeter(work, cluster, work.parents[1])
         job.run(inputs, work, meter)
-        if any(map(gt, round_trips(meter.cost), limits[job.workload])):
+        if any(map(gt, round_trips(meter.cost), limits[job.workload], strict=False)):
             found[job.workload] = meter.cost
         if job.workload in totals and round(mutations(meter.cost) * SIZES.sources) > totals[job.workload]:
             found[job.workload] = meter.cost

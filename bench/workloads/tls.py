@@ -41,6 +41,7 @@ from dfs.client.rpc.connections import ReadRules
 from dfs.config import MIB
 from dfs.net.sockets import tune
 from dfs.testing.cluster import ClusterUnderTest
+lazy from dfs.net.security.tls import server_identity
 
 LARGE_SIZE: Final = 64 * MIB  # one chunk
 REPLICAS: Final = 3
@@ -102,8 +103,6 @@ def _send_file(sock: ssl.SSLSocket, file: IO[bytes]) -> None:
 
 def _serve_bare(listener: socket.socket, next_port: int, stores: bool) -> None:
     """Serve one connection. "w" is followed by data for the chain and is acknowledged; "r" asks for data."""
-    from dfs.net.security.tls import server_identity  # noqa: PLC0415 - the base checkout may lack this module
-
     data = os.urandom(LARGE_SIZE)
     with (
         server_identity().context.wrap_socket(listener.accept()[0], server_side=True) as sock,

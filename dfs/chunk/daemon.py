@@ -7,7 +7,6 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from threading import Event
 from types import FrameType
-from typing import TYPE_CHECKING
 
 from dfs.chunk.assembly import SERVE_LIMITS, ChunkServer
 from dfs.chunk.storage.identity import can_start_without
@@ -21,9 +20,8 @@ from dfs.runtime.descriptor_limit import raise_descriptor_limit
 from dfs.runtime.log import configure, get_logger
 from dfs.system.allocator import limit_arenas
 from dfs.system.restart import restart_in_place
-
-if TYPE_CHECKING:
-    from dfs.net.metrics_port import MetricsPort
+lazy from dfs.chunk.metrics import ChunkMetrics
+lazy from dfs.net.metrics_port import MetricsPort, metrics_renderer, open_metrics_port
 
 DESCRIPTORS_WANTED = 4 * CONNECTIONS_MAX + 1024  # a socket and a file per connection, plus the descriptor caches
 
@@ -92,8 +90,6 @@ def serve(
 
 def _open_metrics_port(stack: ExitStack, address: str) -> MetricsPort | None:
     """Answer health checks until `stack` is closed."""
-    from dfs.net.metrics_port import open_metrics_port  # noqa: PLC0415 - loads the metrics library only when needed
-
     port = open_metrics_port(address)
     if port is not None:
         stack.callback(port.close)
@@ -101,9 +97,6 @@ def _open_metrics_port(stack: ExitStack, address: str) -> MetricsPort | None:
 
 
 def _metrics_page(config: ClusterConfig, name: str, parts: ChunkServer) -> Callable[[], bytes]:
-    from dfs.chunk.metrics import ChunkMetrics  # noqa: PLC0415 - as above
-    from dfs.net.metrics_port import metrics_renderer  # noqa: PLC0415 - as above
-
     syncs = parts.store.syncs
     metrics = ChunkMetrics(name=name, cluster=config.name, service=parts.service, syncs=syncs, leader=parts.leader)
     return metrics_renderer(metrics.families)

@@ -6,17 +6,15 @@ The disk, scrub and re-replication metrics come from the last acknowledged heart
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import dfs
 from dfs.net.metrics_port import Family, counter, gauge, histogram
 from dfs.runtime.log import unexpected
 from dfs.runtime.metrics import Histogram
-
-if TYPE_CHECKING:
-    from dfs.chunk.heartbeat import LeaderConnection
-    from dfs.chunk.serving.service import ChunkService
-    from dfs.net.messages import Heartbeat
+lazy from dfs.chunk.heartbeat import LeaderConnection
+lazy from dfs.chunk.serving.service import ChunkService
+lazy from dfs.net.messages import Heartbeat
 
 DISK_STATES: Final = ("ok", "full", "failed", "draining", "drained")
 

@@ -2,9 +2,10 @@
 
 from dataclasses import MISSING, fields
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
+lazy from click.shell_completion import CompletionItem
 
 from dfs.cli import output
 from dfs.cli.context import Cli
@@ -14,9 +15,6 @@ from dfs.client.settings import Settings
 from dfs.config.values import BOOLEANS, NAME
 from dfs.errors import ConfigError
 from dfs.rules.addresses import split_address
-
-if TYPE_CHECKING:
-    from click.shell_completion import CompletionItem
 
 DESCRIPTIONS: Final = {
     "cwd": "the remote current directory",
@@ -53,8 +51,6 @@ class _Key(click.ParamType):  # type: ignore[type-arg]
         return str(value)
 
     def shell_complete(self, _ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[CompletionItem]:
-        from click.shell_completion import CompletionItem
-
         return [CompletionItem(key, help=text) for key, text in DESCRIPTIONS.items() if key.startswith(incomplete)]
 
 

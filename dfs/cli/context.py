@@ -6,19 +6,24 @@ from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+lazy import platformdirs
 
 from dfs import paths
 from dfs.cli.exit_codes import Failures, report
 from dfs.errors import ConfigError, DfsError
 from dfs.rules.formatting import shell_quote
 from dfs.system import presence
-
-if TYPE_CHECKING:
-    from dfs.client import ClusterAccess, DfsClient
-    from dfs.client.namespace import NamespaceCalls
-    from dfs.client.settings import Settings
-    from dfs.config import ClusterConfig
+lazy from dfs import config as configuration
+lazy from dfs.cli.outages import surviving_outages
+lazy from dfs.client import ClusterAccess, DfsClient
+lazy from dfs.client.core import Core
+lazy from dfs.client.filesystem import client_of
+lazy from dfs.client.namespace import NamespaceCalls, core_of
+lazy from dfs.client.rpc.cluster_search import find_access, find_config, find_key_file, no_cluster, system_cluster_hint
+lazy from dfs.client.rpc.connections import read_rules
+lazy from dfs.client.settings import Settings, settings_path
 
 GATEWAYS: Final = ("s3", "serve", "web")  # these commands serve other programs, and log their failures
 _ADDRESS: Final = re.compile("dfs:(?=/)(//)?|(hdfs|viewfs|webhdfs)://[^/]*")
@@ -32,8 +37,6 @@ def without_address(typed: str) -> str:
 
 def default_config() -> Path:
     """Return the path of the default cluster.ini of `dfs up`; raise `ConfigError` without a home directory."""
-    import platformdirs
-
     try:
         return Path(platformdirs.user_data_dir("dfs", appauthor=False)) / "cluster.ini"
     except RuntimeError:  # HOME is unset and the user has no passwd entry
@@ -42,9 +45,7 @@ def default_config() -> Path:
 
 def new_cluster_hint() -> str:
     """Return a hint on creating a cluster when `dfs up` cannot write the default cluster.ini."""
-    from dfs.config import DEFAULT_CONFIG
-
-    command = f"cp {shell_quote(str(DEFAULT_CONFIG))} cluster.ini && dfs up"
+    command = f"cp {shell_quote(str(configuration.DEFAULT_CONFIG))} cluster.ini && dfs up"
     return f"to create your own cluster, run this in a writable directory: {command}"
 
 
@@ -68,14 +69,10 @@ class Cli:
 
     @cached_property
     def settings_path(self) -> Path:
-        from dfs.client.settings import settings_path
-
         return settings_path(self.environ)
 
     @cached_property
     def settings(self) -> Settings:
-        from dfs.client.settings import Settings
-
         return Settings.load(self.settings_path)
 
     def save_settings(self) -> None:
@@ -112,8 +109,6 @@ class Cli:
 
     def find_key_file(self) -> Path | None:
         """Return the key file to use, or None if the cluster secret is used."""
-        from dfs.client.rpc.cluster_search import find_key_file
-
         return find_key_file(self.key_file, self.config, self.environ, self.settings)
 
     def find_config(self) -> Path | None:
@@ -122,14 +117,10 @@ class Cli:
 
     def find_node_config(self) -> Path | None:
         """Return the cluster.ini for commands that manage nodes, which an access key cannot replace."""
-        from dfs.client.rpc.cluster_search import find_config
-
         return find_config(self.config, self.environ, self.settings, self.warn_once)
 
     def system_cluster_hint(self) -> str:
         """Return a hint if ./cluster.ini or the user's settings hide another cluster or select a proxy, or else ""."""
-        from dfs.client.rpc.cluster_search import system_cluster_hint
-
         if proxy := self.settings.proxy:
             return f"connections go through {proxy}; check that proxy (ssh -D), or run `dfs config --unset proxy`"
         if (key_file := self.find_key_file()) is not None:
@@ -138,29 +129,28 @@ class Cli:
 
     def local_config_hint(self) -> str:
         """Return a hint if ./cluster.ini overrides the user's default cluster, as it does in a clone of dfs."""
-        from dfs.config import SYSTEM_CONFIG
-
         is_chosen = self.config or self.environ.get("DFS_CONFIG")
         try:
             own, here = Path(self.settings.config or "").expanduser(), self.find_config()
-            if is_chosen or here is None or here == SYSTEM_CONFIG or not presence.is_file(own) or here.samefile(own):
+            if (
+                is_chosen
+                or here is None
+                or here == configuration.SYSTEM_CONFIG
+                or not presence.is_file(own)
+                or here.samefile(own)
+            ):
                 return ""
         except DfsError, OSError:  # for example, an unreadable directory
             return ""
         return f"using ./cluster.ini; to use your own cluster, add --config {shell_quote(str(own))}"
 
-    def client_config(self) -> ClusterConfig | None:
+    def client_config(self) -> configuration.ClusterConfig | None:
         """Load the cluster.ini that `find_config` returns; return None if there is none."""
-        from dfs.config import load_config
-
         path = self.find_config()
-        return None if path is None else load_config(path)
+        return None if path is None else configuration.load_config(path)
 
-    def cluster_config(self) -> ClusterConfig:
+    def cluster_config(self) -> configuration.ClusterConfig:
         """Load cluster.ini; if there is none, raise `ConfigError` with a hint on creating one."""
-        from dfs.client.rpc.cluster_search import no_cluster
-        from dfs.config import load_config
-
         path = self.find_node_config()
         if path is None and self.find_key_file() is not None:
             raise ConfigError(
@@ -169,23 +159,16 @@ class Cli:
             )
         if path is None:
             raise no_cluster()
-        return load_config(path)
+        return configuration.load_config(path)
 
     def access(self) -> tuple[ClusterAccess, float]:
         """Return the cluster's connection parameters and default timeout."""
-        from dfs.client.rpc.cluster_search import find_access
-
         return find_access(self.config, self.key_file, self.environ, self.settings, self.settings_path, self.warn_once)
 
     @property
     def namespace(self) -> NamespaceCalls:
         """The methods of `client` that need only the masters. It saves a command the import of all others."""
         if self._namespace is None:
-            from dfs.cli.outages import surviving_outages
-            from dfs.client.core import Core
-            from dfs.client.namespace import NamespaceCalls
-            from dfs.client.rpc.connections import read_rules
-
             access, timeout_s = self.access()
             settings = self.settings
             timeout_s = self.timeout_s or settings.timeout_s or timeout_s
@@ -206,9 +189,6 @@ class Cli:
     def client(self) -> DfsClient:
         """The client of this invocation, created on first use."""
         if self._client is None:
-            from dfs.client.filesystem import client_of
-            from dfs.client.namespace import core_of
-
             self._namespace = self._client = client_of(core_of(self.namespace))
         return self._client
 

@@ -12,6 +12,7 @@ from dfs import errors
 from dfs.cli.output import escape_controls, notice
 from dfs.errors import DfsError, LocalError, TargetExists
 from dfs.system.file_names import without_prefix
+lazy from dfs.runtime.log import for_stderr
 
 EXIT_OK: Final = 0
 EXIT_FAILED: Final = 1
@@ -90,8 +91,6 @@ def describe(error: BaseException) -> str:
 
 def report(command: str, text: str) -> None:
     """Flush stdout, then print one error line to stderr."""
-    from dfs.runtime.log import for_stderr
-
     sys.stdout.flush()
     notice(for_stderr(f"dfs: {command}: {text}" if command else f"dfs: {text}"))
 

@@ -10,9 +10,11 @@ import sys
 import traceback
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import Any, Final, NoReturn
+lazy from difflib import get_close_matches
 
 import click
+lazy from click.shell_completion import CompletionItem
 
 from dfs import __version__
 from dfs.cli import exit_codes
@@ -24,10 +26,9 @@ from dfs.cli.registry import ADVICE, ALIASES, COMMANDS, HIDDEN, NEVER_SUGGESTED,
 from dfs.cli.windows_arguments import correct_arguments, local_argument
 from dfs.errors import NotFound
 from dfs.system.descriptors import open_file
-
-if TYPE_CHECKING:
-    from click.shell_completion import CompletionItem
-
+lazy from dfs.cli.manual.examples import examples_of, topics_of
+lazy from dfs.cli.manual.overview import OVERVIEW
+lazy from dfs.cli.manual.topics import all_topics
 
 SIMILARITY_MIN: Final = 0.6  # minimum similarity (1.0 = identical) for suggesting a command
 SECTIONS_KEY: Final = "dfs.sections"  # in `Context.meta`: replaces the sections of the command list
@@ -151,8 +152,6 @@ class Command(click.Command):
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """End the help with examples and topics. They are not wrapped, so that they can be copied."""
-        from dfs.cli.manual.examples import examples_of, topics_of
-
         super().format_epilog(ctx, formatter)
         name = _full_name(ctx)
         with formatter.section("Examples"):
@@ -224,8 +223,6 @@ class SubcommandGroup(Command, click.Group):
 
 def suggestion(word: str, names: Iterable[str], similarity: float) -> str:
     """Return a "did you mean" hint with the commands that resemble `word`, or an empty string."""
-    from difflib import get_close_matches
-
     by_lower = {name.lower(): name for name in names if name not in NEVER_SUGGESTED}
     close = [by_lower[match] for match in get_close_matches(word.lower(), list(by_lower), n=3, cutoff=similarity)]
     return f"did you mean {' or '.join(close)}?" if close else ""
@@ -290,8 +287,6 @@ class MainGroup(click.Group):
 
     def get_help(self, ctx: click.Context) -> str:
         """Return one screen on a terminal, and otherwise the full help, which scripts parse."""
-        from dfs.cli.manual.overview import OVERVIEW
-
         return OVERVIEW if sys.stdout.isatty() else super().get_help(ctx)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -307,8 +302,6 @@ class MainGroup(click.Group):
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         """Complete command names from the registry, without importing them."""
-        from click.shell_completion import CompletionItem
-
         found = [
             CompletionItem(name, help=entry.help) for name, entry in COMMANDS.items() if name.startswith(incomplete)
         ]
@@ -353,8 +346,6 @@ class MainGroup(click.Group):
 
 def _unknown_command(name: str) -> str:
     """Return the message for an unknown command, with advice, the topic of that name, or similar commands."""
-    from dfs.cli.manual.topics import all_topics
-
     is_topic = name in all_topics()
     see = f"see `dfs help {name}`" if is_topic else "see `dfs --help`"
     if advice := ADVICE.get(name.lower()):

@@ -15,6 +15,8 @@ from dfs.cli import output
 from dfs.cli.group import SECTIONS_KEY, SIMILARITY_MIN, UsageErrorWithHint, command, is_command, suggestion
 from dfs.cli.manual.topics import LISTINGS, TASK_PARTS, Topic, all_topics, anchor, find_tasks, find_topic
 from dfs.cli.registry import ADVICE, COMMANDS, GROUPS
+lazy from dfs.cli.manual.render import render
+lazy from dfs.cli.manual.search import search
 
 COMPLETE_VARIABLE: Final = "_DFS_COMPLETE"
 PIPE_WIDTH: Final = 80
@@ -179,8 +181,6 @@ def _task_text(words: Sequence[str]) -> str:
 
 def _search_text(words: Sequence[str]) -> str:
     """Return the commands that show the best matches, or an empty string."""
-    from dfs.cli.manual.search import search
-
     if " ".join(words).lower() in ADVICE or not (results := search(words)):
         return ""
     lines = (f"  dfs help {arguments}  # {summary}".removesuffix("  # ") for arguments, summary in results)
@@ -188,8 +188,6 @@ def _search_text(words: Sequence[str]) -> str:
 
 
 def _rendered(markdown: str, topic: Topic) -> str:
-    from dfs.cli.manual.render import render
-
     columns = shutil.get_terminal_size().columns if sys.stdout.isatty() else PIPE_WIDTH
     return render(markdown, topic, min(columns, WIDTH_MAX))
 

@@ -3,12 +3,12 @@
 from collections.abc import Callable
 from functools import wraps
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import click
 
-if TYPE_CHECKING:
-    from dfs.http.server import ServerOptions
+lazy from dfs.http.proxies import parse_proxies
+lazy from dfs.http.server import ServerOptions
 
 Function = Callable[..., Any]
 
@@ -34,9 +34,6 @@ class Listen(NamedTuple):
     is_supervised: bool
 
     def server_options(self, role: str, workers: int = 1) -> ServerOptions:
-        from dfs.http.proxies import parse_proxies
-        from dfs.http.server import ServerOptions
-
         return ServerOptions(
             role=role,
             address=self.address,

@@ -7,13 +7,13 @@ from types import FrameType
 from typing import NoReturn
 
 from dfs.system import console
+lazy from dfs.cli.exit_codes import EXIT_TERMINATED
+lazy from dfs.cli.group import cli
 
 STARTUP_OBJECTS = 100_000  # more than the imports of a short command create
 
 
 def _terminate(_signal: int, _frame: FrameType | None) -> NoReturn:
-    from dfs.cli.exit_codes import EXIT_TERMINATED
-
     raise SystemExit(EXIT_TERMINATED)  # unwind the stack, so that transfers remove their temporary files
 
 
@@ -39,10 +39,9 @@ def main() -> NoReturn:
     is_interruptible = signal.getsignal(signal.SIGINT) is not signal.SIG_IGN  # shells ignore SIGINT in background jobs
     if is_interruptible:
         signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C during imports exits without a traceback
-    from dfs.cli.group import cli
-
+    run = cli.main  # the first use of `cli` imports the commands
     if is_interruptible:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.signal(signal.SIGTERM, _terminate)
     console.prepare()
-    cli.main()
+    run()

@@ -7,17 +7,27 @@ import os
 import sys
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NoReturn
+from typing import Final, NoReturn
 
 import click
+lazy import platformdirs
 
 from dfs.cli import exit_codes, output
 from dfs.cli.context import Cli
 from dfs.cli.group import command, json_option, pass_cli
-
-if TYPE_CHECKING:
-    from dfs.errors import DfsError
-    from dfs.mount.device import Mount
+lazy from dfs.cli.main import main
+lazy from dfs.errors import DfsError
+lazy from dfs.mount import device, earlier_mounts
+lazy from dfs.mount.daemon import Task, check_mount_point, in_background, serve
+lazy from dfs.mount.options import (
+    DEFAULT_LABEL,
+    MountOptions,
+    not_remountable,
+    parse_options,
+    split_source,
+    without_unknown,
+)
+lazy from dfs.rules.formatting import shell_quote
 
 OPTIONS: Final = (
     "Comma-separated mount options: ro, rw, exec, noexec, symfollow, nosymfollow, allow_other, no_allow_other,"
@@ -65,21 +75,16 @@ def mount_command(
 
     Creates MOUNTPOINT if it is missing, and returns when the mount is ready. `dfs umount MOUNTPOINT` unmounts it.
     """
-    from dfs.mount.device import mounts, remount, restart
-
     if mount_point is None:
-        _show(mounts(), as_json=cli.wants_json(as_json))
+        _show(device.mounts(), as_json=cli.wants_json(as_json))
         return
     if is_restart:
-        output.message(f"{output.display(str(mount_point))} is served by dfs {restart(mount_point)}")
+        output.message(f"{output.display(str(mount_point))} is served by dfs {device.restart(mount_point)}")
         return
-    from dfs.mount.daemon import Task, check_mount_point, in_background, serve
-    from dfs.mount.options import DEFAULT_LABEL, MountOptions, not_remountable, parse_options, split_source
-
     defaults = MountOptions(timeout_s=cli.timeout_s, is_hard=False) if cli.timeout_s else MountOptions()
     chosen = parse_options(",".join(options), defaults)
     if chosen.is_remount:
-        remount(mount_point, chosen, is_fake=is_fake)
+        device.remount(mount_point, chosen, is_fake=is_fake)
         if ignored := not_remountable(",".join(options)):
             _warn(f"remount does not apply {', '.join(ignored)}; to change that, unmount and mount again")
         return
@@ -126,10 +131,8 @@ def _report_waiting(error: DfsError) -> None:
 
 def _is_missing(mount_point: Path) -> bool:
     """Return whether the path does not exist. On a mount, `stat` could wait for the cluster."""
-    from dfs.mount.device import is_mounted, mounted_at
-
     try:
-        if not is_mounted(mounted_at(mount_point.absolute())):
+        if not device.is_mounted(device.mounted_at(mount_point.absolute())):
             mount_point.stat()
     except OSError as error:
         return error.errno == errno.ENOENT
@@ -138,12 +141,10 @@ def _is_missing(mount_point: Path) -> bool:
 
 def _log_file(mount_point: Path) -> Path:
     """Return the default log file for a mount point."""
-    import platformdirs
-
     return Path(platformdirs.user_log_dir("dfs")) / f"mount{str(mount_point).replace('/', '-')[:200]}.log"
 
 
-def _show(found: list[Mount], *, as_json: bool) -> None:
+def _show(found: list[device.Mount], *, as_json: bool) -> None:
     if as_json:
         output.print_json_array({"folder": str(item.mount_point), "source": item.source} for item in found)
     elif found:
@@ -160,16 +161,13 @@ def _show(found: list[Mount], *, as_json: bool) -> None:
 @pass_cli
 def umount_command(_cli: Cli, mount_point: Path, lazy: bool, force: bool) -> None:
     """Unmount the file system, after committing all data that was written to it."""
-    from dfs.mount import earlier_mounts
-    from dfs.mount.device import force_unmount, mounted_at, unmount
-
-    resolved = mounted_at(mount_point.absolute())
+    resolved = device.mounted_at(mount_point.absolute())
     os.chdir("/")  # this process must not keep the mount busy
     warn = partial(_warn, name="umount")
     if force:
-        force_unmount(resolved)
+        device.force_unmount(resolved)
     else:
-        unmount(resolved, is_lazy=lazy, warn=warn)
+        device.unmount(resolved, is_lazy=lazy, warn=warn)
     for warning in () if lazy and not force else earlier_mounts.retry():
         warn(warning)
 
@@ -180,11 +178,6 @@ def mount_helper() -> NoReturn:
     -f checks the arguments without contacting the cluster, -s ignores unknown options, and -v prints the command. With
     -N, dfs and its configuration must be visible in that mount namespace.
     """
-    from dfs.cli.main import main
-    from dfs.mount.device import enter_namespace
-    from dfs.mount.options import split_source, without_unknown
-    from dfs.rules.formatting import shell_quote
-
     os.environ.pop("POSIXLY_CORRECT", None)  # mount(8) puts the options after the operands
     try:
         pairs, operands = getopt.gnu_getopt(sys.argv[1:], "sfnvrwN:o:t:")  # -n and -t need no action
@@ -199,7 +192,7 @@ def mount_helper() -> NoReturn:
     if "-N" in flags:
         mount_point = str(Path(mount_point).absolute())  # entering a namespace changes the working directory
         try:
-            enter_namespace(flags["-N"])
+            device.enter_namespace(flags["-N"])
         except OSError as error:
             sys.exit(f"mount.dfs: cannot enter mount namespace {flags['-N']!r}: {error.strerror}")
     fake = ["--fake"] if "-f" in flags else []

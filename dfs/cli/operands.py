@@ -11,9 +11,10 @@ import unicodedata
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
+lazy from click.shell_completion import CompletionItem
 
 from dfs import paths
 from dfs.cli.context import Cli, without_address
@@ -21,11 +22,7 @@ from dfs.cli.exit_codes import Failures
 from dfs.cli.output import display, is_plain
 from dfs.errors import DfsError, LimitExceeded, LinkLoop, NameCollision, NotADirectory, NotFound
 from dfs.rules.formatting import shell_quote
-
-if TYPE_CHECKING:
-    from click.shell_completion import CompletionItem
-
-    from dfs.net.parts import FileStatus
+lazy from dfs.net.parts import FileStatus, Kind
 
 MATCHES_MAX: Final = 100_000  # paths that one pattern may expand to
 COMPLETIONS_MAX: Final = 200  # candidates per completion
@@ -213,10 +210,6 @@ class RemotePath(click.ParamType):  # type: ignore[type-arg]
             return []
 
     def _candidates(self, cli: Cli, incomplete: str) -> Iterator[CompletionItem]:
-        from click.shell_completion import CompletionItem
-
-        from dfs.net.parts import Kind
-
         cli.timeout_s = min(cli.timeout_s or COMPLETION_TIMEOUT_S, COMPLETION_TIMEOUT_S)
         directory, slash, prefix = incomplete.rpartition("/")
         for entry in cli.namespace.list(cli.resolve(directory + slash if slash else ".")):
@@ -234,8 +227,6 @@ class TransferPath(RemotePath):
         self.is_put = is_put
 
     def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
-        from click.shell_completion import CompletionItem
-
         is_source = not ctx.params.get(param.name or "")
         if is_source == self.is_put:
             return [CompletionItem(incomplete, type="file")]
@@ -247,8 +238,6 @@ class SyncPath(RemotePath):
 
     def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
         """Complete remote names after `dfs:`, which bash splits into separate words."""
-        from click.shell_completion import CompletionItem
-
         is_remote = (ctx.params.get(param.name or "") or ("",))[-1] == ":" or incomplete.startswith("dfs:/")
         return (
             super().shell_complete(ctx, param, incomplete) if is_remote else [CompletionItem(incomplete, type="file")]

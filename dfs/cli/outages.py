@@ -6,15 +6,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from types import FrameType
-from typing import TYPE_CHECKING
 
 from dfs.cli.output import escape_controls, notice
 from dfs.runtime.clock import PAUSES, TICK_S
 from dfs.runtime.log import for_stderr
 from dfs.system.signals import ENDING, all_blocked, handled
-
-if TYPE_CHECKING:
-    from dfs.client.rpc.outage import Outage
+lazy from dfs.client.rpc.outage import Outage
 
 
 @contextmanager

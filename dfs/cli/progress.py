@@ -6,15 +6,17 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
+
+lazy from rich.console import Console, Group, RenderableType
+lazy from rich.live import Live
+lazy from rich.progress_bar import ProgressBar
+lazy from rich.table import Table
+lazy from rich.text import Text
 
 from dfs.cli import output
 from dfs.errors import DfsError
 from dfs.rules.formatting import duration_text, size_text
-
-if TYPE_CHECKING:
-    from rich.console import RenderableType
-    from rich.live import Live
 
 APPEARS_AFTER_S: Final = 1.0  # shorter transfers show no progress bar
 SPEED_WINDOW_S: Final = 20.0  # the speed is an average over at least this time
@@ -165,9 +167,6 @@ class Progress:
                 self._timer.start()
 
     def _show_bar(self) -> None:
-        from rich.console import Console
-        from rich.live import Live
-
         with self._terminal_lock:
             if not self._may_show or self._bar is not None:
                 return
@@ -191,11 +190,6 @@ class Progress:
 
     def _render(self) -> RenderableType:
         """Return two lines: the label with the current file, and the bar with the figures."""
-        from rich.console import Group
-        from rich.progress_bar import ProgressBar
-        from rich.table import Table
-        from rich.text import Text
-
         with self._lock:
             name = self._names[0] if self._names else self._last_name
         figures, width = self.figures(), output.terminal_width(sys.stderr) or output.LINE_WIDTH

@@ -10,6 +10,8 @@ import click
 
 from dfs.errors import ConfigError
 from dfs.rules.quantities import SIZE_PATTERN, SIZE_UNITS, parse_size
+lazy from dfs.config import parse_duration
+lazy from dfs.net.parts import TIME_MS_MAX, TIME_MS_MIN
 
 COUNT_MAX: Final = (1 << 63) - 1  # the largest integer in a wire message
 RATE_MIN: Final = 1024  # bytes per second; below it, even a handshake would time out
@@ -19,8 +21,6 @@ _EPOCH: Final = re.compile(r"@(-?\d{1,11})(?:\.(\d{1,3}))?")
 
 def parse_time(text: str) -> int:
     """Parse the time of an option into milliseconds since the epoch."""
-    from dfs.net.parts import TIME_MS_MAX, TIME_MS_MIN  # keeps the startup of the command line short
-
     if match := _EPOCH.fullmatch(text):
         time_ms = int(match[1] + (match[2] or "").ljust(3, "0"))
     else:
@@ -138,8 +138,6 @@ class Duration(click.ParamType):  # type: ignore[type-arg]
     name = "duration"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
-        from dfs.config import parse_duration
-
         if isinstance(value, float):
             return value
         try:

@@ -14,6 +14,13 @@ from dfs.config import parse_duration
 from dfs.errors import ConfigError, NotADirectory
 from dfs.rules.formatting import shell_quote
 from dfs.runtime import log
+lazy from dfs.admin.health_collector import check_keys_are_usable
+lazy from dfs.net.parts import Kind
+lazy from dfs.s3 import credentials, daemon, key_binding
+lazy from dfs.s3.context import Settings
+lazy from dfs.s3.protocol.cors import parse_origins
+lazy from dfs.s3.protocol.host_names import parse_domain
+lazy from dfs.s3.setting_survey import record_root
 
 WORKERS_DEFAULT_MAX: Final = 4
 WORKERS_MAX: Final = 256
@@ -83,14 +90,6 @@ def s3_command(
     To choose the credentials, set DFS_S3_ACCESS_KEY_ID and DFS_S3_SECRET_ACCESS_KEY, which get all rights on DIR, or
     use --credentials. /-/live and /-/ready answer health checks.
     """
-    from dfs.admin.health_collector import check_keys_are_usable
-    from dfs.net.parts import Kind
-    from dfs.s3 import credentials, daemon, key_binding
-    from dfs.s3.context import Settings
-    from dfs.s3.protocol.cors import parse_origins
-    from dfs.s3.protocol.host_names import parse_domain
-    from dfs.s3.setting_survey import record_root
-
     if (expiry_s := parse_duration(upload_expiry)) < 1:
         raise ConfigError(f"--upload-expiry must be at least 1 s, got {upload_expiry!r}")
     domains, origins = tuple(map(parse_domain, domains)), parse_origins(",".join(origins)) if origins else ()

@@ -5,7 +5,7 @@ import ipaddress
 import os
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
@@ -18,10 +18,20 @@ from dfs.errors import ConfigError, DfsError
 from dfs.net.sockets import listening_socket
 from dfs.rules.formatting import rough_duration, shell_quote
 from dfs.runtime import log
-
-if TYPE_CHECKING:
-    from dfs.client import DfsClient
-    from dfs.config import ClusterConfig
+lazy from dfs.admin.local.served import DASHBOARD_FILE, DashboardAddress
+lazy from dfs.admin.serve import daemon
+lazy from dfs.admin.serve.directory import opened, refuse_unused_volume
+lazy from dfs.admin.serve.layout import CONFIG_NAME
+lazy from dfs.cli.cluster.local import chown_root
+lazy from dfs.cli.minio_settings import honoured_variables
+lazy from dfs.client import DfsClient
+lazy from dfs.client.settings import ENVIRONMENT_KEY
+lazy from dfs.config import ClusterConfig
+lazy from dfs.s3.credentials import ID_VARIABLE, SECRET_VARIABLE, read_choices
+lazy from dfs.s3.key_binding import refusals
+lazy from dfs.s3.protocol.errors import S3Error
+lazy from dfs.s3.protocol.request import check_new_bucket
+lazy from dfs.web.links import LINK_LIFETIME_S
 
 _NOT_FORWARDED: Final = frozenset({"listen", "plain", "root", "link", "workers", "url", "drain_s", "is_supervised"})
 # The other options of `dfs s3` and `dfs web` are options of this command too.
@@ -87,14 +97,6 @@ def serve_command(
     To choose the S3 credentials, set DFS_S3_ACCESS_KEY_ID and DFS_S3_SECRET_ACCESS_KEY. The options from --certificate
     on are those of `dfs s3` and `dfs web`.
     """
-    from dfs.admin.local.served import DASHBOARD_FILE, DashboardAddress
-    from dfs.admin.serve import daemon
-    from dfs.admin.serve.directory import opened
-    from dfs.cli.cluster.local import chown_root
-    from dfs.client.settings import ENVIRONMENT_KEY
-    from dfs.s3.credentials import read_choices
-    from dfs.s3.key_binding import refusals
-
     if not directory:
         raise ConfigError("DIR is empty; name the directory that holds the data")
     os.environ.pop(log.FILE_VARIABLE, None)  # several processes cannot rotate one file
@@ -143,10 +145,6 @@ serve_command.params += _FORWARDED.values()
 
 def _refuse_minio_service(directory: Path, *, has_credentials: bool) -> None:
     """Do not create a cluster that would be healthy, but ignore the credentials or the volume of its container."""
-    from dfs.admin.serve.directory import refuse_unused_volume
-    from dfs.admin.serve.layout import CONFIG_NAME
-    from dfs.cli.minio_settings import honoured_variables
-
     if os.path.lexists(directory / CONFIG_NAME):
         return
     if not has_credentials and (names := honoured_variables(os.environ)):
@@ -158,9 +156,6 @@ def _refuse_minio_service(directory: Path, *, has_credentials: bool) -> None:
 
 
 def _check_buckets(names: tuple[str, ...]) -> None:
-    from dfs.s3.protocol.errors import S3Error
-    from dfs.s3.protocol.request import check_new_bucket
-
     for name in names:
         try:
             check_new_bucket(name)
@@ -195,10 +190,6 @@ def _arguments(server: click.Command, options: Mapping[str, Any]) -> Iterator[st
 def _summary(
     config: ClusterConfig, endpoint: str, origin: str, link: str, *, has_credentials: bool, is_new: bool
 ) -> Iterator[str]:
-    from dfs.cli.minio_settings import honoured_variables
-    from dfs.s3.credentials import ID_VARIABLE, SECRET_VARIABLE
-    from dfs.web.links import LINK_LIFETIME_S
-
     yield "dfs is ready"
     yield f"  S3 endpoint   {endpoint}"
     yield f"  dashboard     {origin}"

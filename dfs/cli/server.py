@@ -12,6 +12,7 @@ from dfs.cli.minio_settings import SETTINGS, Honoured, Refused, translate
 from dfs.cli.serve import serve_command
 from dfs.errors import ConfigError
 from dfs.rules.formatting import shell_quote
+lazy from dfs.admin.serve.directory import refuse_minio_data, refuse_unused_volume
 
 # Compose files mount certificates in the home of MinIO's user, who is root or has none.
 _MINIO_HOMES: Final = ("~", "/root", "/")
@@ -53,8 +54,6 @@ def server_command(
     It needs credentials and one directory without MinIO's data. A setting that dfs cannot honour prevents the start.
     Other MINIO_* variables are ignored with a warning.
     """
-    from dfs.admin.serve.directory import refuse_minio_data, refuse_unused_volume
-
     cli = ctx.ensure_object(Cli)
     if cli.config:
         raise ConfigError("cannot honour --config: dfs does not read this file; give the directory and set variables")

@@ -3,7 +3,6 @@
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import cache
-from typing import TYPE_CHECKING
 
 from dfs import paths
 from dfs.cli import output
@@ -12,12 +11,12 @@ from dfs.client.versioning.lookup import is_same_file, resolved
 from dfs.errors import AccessDenied, DfsError, InvalidName, LinkLoop, NotADirectory, NotFound, Unsupported
 from dfs.net.parts import Kind
 from dfs.rules.formatting import shell_quote
-
-if TYPE_CHECKING:
-    from dfs.client import DfsClient
-    from dfs.client.calls.versions import Version
-    from dfs.net.messages import VersioningStatus
-    from dfs.net.parts import SnapshotStatus
+lazy from dfs.client import DfsClient
+lazy from dfs.client.calls.versions import Version
+lazy from dfs.health.fsck import Problem, classify_chunk
+lazy from dfs.net.messages import VersioningStatus
+lazy from dfs.net.parts import SnapshotStatus
+lazy from dfs.rules.protection import UNKNOWN_LAYOUT
 
 KEY_LIMIT = "an access key cannot see snapshots above its own directory, so ask the administrator"
 VERSION_ADVICE = (
@@ -46,9 +45,6 @@ def first_readable(client: DfsClient, found: Sequence[Version]) -> Version | Non
 
 
 def _has_lost_data(client: DfsClient, path: str) -> bool:
-    from dfs.health.fsck import Problem, classify_chunk  # keeps the startup of the command line short
-    from dfs.rules.protection import UNKNOWN_LAYOUT
-
     with suppress(DfsError):  # advice is no reason to fail a command
         for page in client.inspection.survey(path):
             verdicts = (classify_chunk(chunk, page.servers, {}, UNKNOWN_LAYOUT) for chunk in page.chunks)

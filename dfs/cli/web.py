@@ -4,7 +4,6 @@ import os
 import socket
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 from click.core import ParameterSource
@@ -15,10 +14,13 @@ from dfs.cli.listen_options import Listen, credentials_option, listen_options
 from dfs.errors import ConfigError
 from dfs.net.sockets import split_bind_address
 from dfs.runtime import log
-
-if TYPE_CHECKING:
-    from dfs.admin.local.served import DashboardAddress
-    from dfs.client import ClusterAccess
+lazy from dfs.admin.local.served import DashboardAddress, is_served
+lazy from dfs.client import ClusterAccess
+lazy from dfs.http.server import serve
+lazy from dfs.s3.credentials import read_choices
+lazy from dfs.web.dashboard import Dashboard
+lazy from dfs.web.links import LINK_LIFETIME_S, LoginLinks
+lazy from dfs.web.origins import public_origin
 
 
 @command("web")
@@ -38,9 +40,6 @@ def web_command(cli: Cli, listen: Listen, credentials_file: Path | None, url: st
     environment or from --credentials work too. The dashboard needs the cluster secret, and also runs while the cluster
     is down.
     """
-    from dfs.web.links import LINK_LIFETIME_S
-    from dfs.web.origins import public_origin
-
     public, client, is_tls = public_origin(url) if url else "", cli.client, listen.certificate is not None
     if client.access.uses_key:
         raise ConfigError("the dashboard needs the cluster secret to verify logins; run it with --config CLUSTER_INI")
@@ -50,10 +49,6 @@ def web_command(cli: Cli, listen: Listen, credentials_file: Path | None, url: st
             address, origin = served.listen, public or served.origin
         click.echo(login_link(client.access, address, origin))
         return
-
-    from dfs.http.server import serve
-    from dfs.s3.credentials import read_choices
-    from dfs.web.dashboard import Dashboard
 
     def announce(bound_url: str) -> None:
         bound = f"{listen.address.rpartition(':')[0]}:{bound_url.rpartition(':')[2]}"
@@ -70,15 +65,11 @@ def web_command(cli: Cli, listen: Listen, credentials_file: Path | None, url: st
 
 def login_link(access: ClusterAccess, listen: str, origin: str) -> str:
     """Return a new link for the dashboard on this machine that was started with this `--listen` option."""
-    from dfs.web.links import LoginLinks
-
     return f"{origin}/#login={LoginLinks(access, listen).create()}"
 
 
 def browser_origin(listen: str, url: str | None, *, is_tls: bool, wildcard_host: str = "") -> str:
     """Return the URL of a server. The host of a wildcard address is `wildcard_host`, or else this machine's name."""
-    from dfs.web.origins import public_origin
-
     host, port = split_bind_address(listen)
     if host in ("0.0.0.0", "::"):  # noqa: S104 - compared, not bound
         host = wildcard_host or socket.gethostname()
@@ -91,8 +82,6 @@ def browser_origin(listen: str, url: str | None, *, is_tls: bool, wildcard_host:
 
 def _served_dashboard(cli: Cli) -> DashboardAddress | None:
     """Return the address of the dashboard that `dfs serve` runs for the cluster, unless --listen names one."""
-    from dfs.admin.local.served import DashboardAddress, is_served
-
     is_default = click.get_current_context().get_parameter_source("listen") is ParameterSource.DEFAULT
     config = cli.client_config() if is_default else None
     if config is None or not is_served(config.run_dir):

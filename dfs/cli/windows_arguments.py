@@ -13,6 +13,7 @@ from dfs.cli.context import Cli
 from dfs.cli.operands import is_local
 from dfs.errors import InvalidArgument
 from dfs.system.host import IS_WINDOWS
+lazy from dfs.sync.patterns import check_unquoted
 
 
 def local_argument(typed: str) -> str:
@@ -47,8 +48,6 @@ def _corrected(path: str | Path) -> str | Path:
 
 
 def _check_cluster_pattern(cli: Cli, pattern: str) -> None:
-    from dfs.sync.patterns import check_unquoted
-
     try:
         check_unquoted(pattern)
     except InvalidArgument as error:

@@ -4,24 +4,26 @@ Public names are imported lazily, so that commands that need only the settings, 
 network code.
 """
 
-import importlib
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from dfs.client.appender import Appender
-    from dfs.client.calls.versions import Version
-    from dfs.client.filesystem import DfsClient, FileChecksum
-    from dfs.client.objects import ObjectTree
-    from dfs.client.read.chunks import ReadCounts
-    from dfs.client.read.open_file import DfsFile
-    from dfs.client.rpc.connections import ClusterAccess, ReadRules
-    from dfs.client.versioning.locks import LockReport
-    from dfs.client.versioning.report import RestoreStep, VersionsReport
-    from dfs.client.watch.table import WatchEvent
-    from dfs.client.writer import DfsWriter
-    from dfs.net.messages import DefaultRetention, DeletedVersion, VersioningSettings, VersioningState, VersioningStatus
-    from dfs.net.parts import FileStatus, Kind, NewAttributes
-    from dfs.net.stamps import LockMode, Stamp, VersionLock
+lazy from dfs.client.appender import Appender
+lazy from dfs.client.calls.versions import Version
+lazy from dfs.client.filesystem import DfsClient, FileChecksum
+lazy from dfs.client.objects import ObjectTree
+lazy from dfs.client.read.chunks import ReadCounts
+lazy from dfs.client.read.open_file import DfsFile
+lazy from dfs.client.rpc.connections import ClusterAccess, ReadRules
+lazy from dfs.client.versioning.locks import LockReport
+lazy from dfs.client.versioning.report import RestoreStep, VersionsReport
+lazy from dfs.client.watch.table import WatchEvent
+lazy from dfs.client.writer import DfsWriter
+lazy from dfs.net.messages import (
+    DefaultRetention,
+    DeletedVersion,
+    VersioningSettings,
+    VersioningState,
+    VersioningStatus,
+)
+lazy from dfs.net.parts import FileStatus, Kind, NewAttributes
+lazy from dfs.net.stamps import LockMode, Stamp, VersionLock
 
 __all__ = [
     "Appender",
@@ -50,20 +52,3 @@ __all__ = [
     "VersionsReport",
     "WatchEvent",
 ]
-_MODULES = {  # of the names that dfs.client.filesystem does not have
-    "DeletedVersion": "dfs.net.messages",
-    "LockReport": "dfs.client.versioning.locks",
-    "Version": "dfs.client.calls.versions",
-    "WatchEvent": "dfs.client.watch.table",
-    **dict.fromkeys(
-        ("DefaultRetention", "VersioningSettings", "VersioningState", "VersioningStatus"), "dfs.net.messages"
-    ),
-    **dict.fromkeys(("RestoreStep", "VersionsReport"), "dfs.client.versioning.report"),
-    **dict.fromkeys(("LockMode", "Stamp", "VersionLock"), "dfs.net.stamps"),
-}
-
-
-def __getattr__(name: str) -> Any:
-    if name not in __all__:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(importlib.import_module(_MODULES.get(name, f"{__name__}.filesystem")), name)

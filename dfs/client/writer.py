@@ -10,8 +10,8 @@ import io
 import threading
 import warnings
 from collections import deque
-from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Final, Protocol, cast
+from collections.abc import Buffer, Callable, Iterator
+from typing import Final, Protocol, cast
 
 from msgspec.structs import replace
 
@@ -25,9 +25,6 @@ from dfs.errors import InvalidArgument
 from dfs.net.messages import ABSENT, CommitFile
 from dfs.net.parts import FileStatus, NewAttributes, NewChunk, NewExtent, PackedFile
 from dfs.system.memory import map_memory
-
-if TYPE_CHECKING:
-    from _typeshed import ReadableBuffer
 
 HEAD_SIZE: Final = PIECE_SIZE  # bytes buffered before streaming starts; a smaller file needs no thread
 WAITING_SIZE: Final = 64 * 1024  # bytes that a closed file may buffer; a transaction has up to 1,000 such files
@@ -123,7 +120,7 @@ class DfsWriter(StoredWhenClosed, io.BufferedIOBase):
         self._owner = ForkGuard()
         self._lock = threading.RLock()
 
-    def write(self, data: ReadableBuffer) -> int:
+    def write(self, data: Buffer) -> int:
         """Write all of `data`, blocking while the upload buffer is full. Raise any error of the background upload."""
         with memoryview(data) as given, given.cast("B") as view, self._lock:
             self._check_open()

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final
+lazy import difflib
 
 from dfs.errors import ConfigError
 
@@ -118,8 +119,6 @@ def _positive_duration(text: str) -> float:
 
 def did_you_mean(word: str, known: Iterable[str]) -> str:
     """Return a "did you mean" hint if `word` looks like a typo of a known word, otherwise ""."""
-    import difflib  # noqa: PLC0415 - every command loads this module, and only an error needs that one
-
     by_lower = {name.lower(): name for name in known}
     close = difflib.get_close_matches(word.lower(), list(by_lower), n=1, cutoff=TYPO_LIKENESS)
     return f"; did you mean {by_lower[close[0]]!r}?" if close else ""

@@ -12,6 +12,9 @@ from dfs.client import ClusterAccess
 from dfs.csi.state import NodeState
 from dfs.errors import DfsError
 from dfs.runtime import log
+lazy from dfs.csi.controller import run as run_controller
+lazy from dfs.csi.mount_service import run as run_mount_service
+lazy from dfs.csi.node import run as run_node
 
 _PATH: Final = click.Path(path_type=Path)
 _name = click.option("--name", required=True, help="The name of the CSIDriver.")
@@ -48,9 +51,9 @@ def controller(
     key_secret: str,
 ) -> None:
     """Create, delete, expand, snapshot, restore and clone volumes."""
-    from dfs.csi.controller import run
-
-    run(name, socket_path, metrics, ClusterAccess(cluster, masters, secret_file), paths.normalise(root), key_secret)
+    run_controller(
+        name, socket_path, metrics, ClusterAccess(cluster, masters, secret_file), paths.normalise(root), key_secret
+    )
 
 
 @roles.command()
@@ -62,9 +65,7 @@ def controller(
 @click.option("--node", "node_name", required=True, help="The name of the Kubernetes node.")
 def node(name: str, socket_path: Path, metrics: str, state: Path, key_file: Path, node_name: str) -> None:
     """Answer the kubelet, and hold the descriptors of the mounts."""
-    from dfs.csi.node import run
-
-    run(name, socket_path, metrics, NodeState(state.absolute(), key_file.absolute()), node_name)
+    run_node(name, socket_path, metrics, NodeState(state.absolute(), key_file.absolute()), node_name)
 
 
 @roles.command()
@@ -73,9 +74,7 @@ def node(name: str, socket_path: Path, metrics: str, state: Path, key_file: Path
 @click.option("--standby", "is_standby", is_flag=True, help="Stop as soon as another mount service starts.")
 def mounts(state: Path, key_file: Path, is_standby: bool) -> None:
     """Serve the mounts of this node, and send their saved changes."""
-    from dfs.csi.mount_service import run
-
-    run(NodeState(state.absolute(), key_file.absolute()), is_standby=is_standby)
+    run_mount_service(NodeState(state.absolute(), key_file.absolute()), is_standby=is_standby)
 
 
 def main() -> None:

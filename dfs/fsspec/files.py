@@ -8,22 +8,19 @@ import contextlib
 import io
 import sys
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Buffer, Callable
 from types import FrameType
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
 from fsspec.spec import AbstractBufferedFile
 from fsspec.transaction import Transaction
+lazy from fsspec import AbstractFileSystem
 
 from dfs.client import DfsFile, DfsWriter
 from dfs.client.rpc.connections import ForkGuard
 from dfs.client.transactions import commit_together
 from dfs.client.writer import StoredWhenClosed
 from dfs.errors import Conflict, DfsError, Unsupported
-
-if TYPE_CHECKING:
-    from _typeshed import ReadableBuffer, WriteableBuffer
-    from fsspec import AbstractFileSystem
 
 BUFFER_SIZE: Final = 256 * 1024  # bytes of readahead for small sequential reads
 # Modules that wrap files in text and compression layers, and whose `__exit__` does not pass the exception on.
@@ -127,7 +124,7 @@ class ReadFile(io.BufferedIOBase):
     def read1(self, size: int | None = -1) -> bytes:
         return self.read(BUFFER_SIZE if size is None or size < 0 else size)
 
-    def readinto(self, buffer: WriteableBuffer) -> int:
+    def readinto(self, buffer: Buffer) -> int:
         view = memoryview(buffer).cast("B")
         data = self.read(len(view))
         view[: len(data)] = data
@@ -191,7 +188,7 @@ class WrittenFile(StoredWhenClosed, io.BufferedIOBase):
         self.raw = raw
         self._top: Any = raw if compress is None else compress(raw, mode=raw.mode[0])
 
-    def write(self, data: ReadableBuffer) -> int:
+    def write(self, data: Buffer) -> int:
         return cast(int, self._top.write(data))
 
     def flush(self) -> None:

@@ -9,7 +9,7 @@ import os
 import re
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from fsspec.core import has_magic
 from fsspec.implementations.local import make_path_posix
@@ -22,9 +22,6 @@ from dfs.fsspec.urls import has_directory_suffix, to_path
 from dfs.system import presence
 from dfs.system.directories import with_slashes
 from dfs.system.file_names import name_problem
-
-if TYPE_CHECKING:
-    from fsspec import AbstractFileSystem
 
 type Pairs = list[tuple[str, str]]
 _MASK: Final = "\ud800"  # a lone surrogate, which no cluster name contains

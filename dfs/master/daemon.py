@@ -7,7 +7,9 @@ import signal
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy import uvloop
 
 from dfs.config import ClusterConfig, MasterConfig, directory_reason
 from dfs.errors import ConfigError, DfsError
@@ -29,9 +31,8 @@ from dfs.runtime.data_mounts import find_unmounted, refuse_unmounted, remember_m
 from dfs.runtime.descriptor_limit import raise_descriptor_limit
 from dfs.runtime.log import configure, get_logger
 from dfs.system.restart import restart_in_place
-
-if TYPE_CHECKING:
-    from dfs.net.metrics_port import MetricsPort
+lazy from dfs.master.metrics import MasterMetrics
+lazy from dfs.net.metrics_port import MetricsPort, metrics_renderer, open_metrics_port
 
 DESCRIPTORS_WANTED = 2 * CONNECTIONS_MAX + 256  # two per relayed connection; 256 for the journal, Raft and logs
 STEP_DOWN_TIMEOUT_S = (
@@ -147,8 +148,6 @@ def _open_metrics_port(stack: contextlib.AsyncExitStack, address: str) -> Metric
     """Answer health checks until `stack` is closed, if a metrics address is configured."""
     if not address:
         return None
-    from dfs.net.metrics_port import open_metrics_port  # noqa: PLC0415 - loads the metrics library only when needed
-
     port = open_metrics_port(address)
     if port is not None:
         stack.push_async_callback(asyncio.to_thread, port.close)
@@ -157,9 +156,6 @@ def _open_metrics_port(stack: contextlib.AsyncExitStack, address: str) -> Metric
 
 def _serve_metrics(stack: contextlib.AsyncExitStack, port: MetricsPort, master: Master, server: AioServer) -> None:
     """Serve the metrics and the readiness of a running master until `stack` is closed."""
-    from dfs.master.metrics import MasterMetrics  # noqa: PLC0415 - as above
-    from dfs.net.metrics_port import metrics_renderer  # noqa: PLC0415 - as above
-
     metrics = MasterMetrics(master, lambda: server.connection_count)
     loop = asyncio.get_running_loop()
     port.attach(metrics_renderer(metrics.collect_from(loop)), readiness_check(master.log, loop))
@@ -240,10 +236,9 @@ def _stop_on_signals() -> asyncio.Event:
 def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
     """Return uvloop's loop factory if it is installed (the `fast` extra), or None for the standard loop."""
     try:
-        import uvloop  # noqa: PLC0415 - optional
+        factory: Callable[[], asyncio.AbstractEventLoop] = uvloop.new_event_loop
     except ImportError:
         return None
-    factory: Callable[[], asyncio.AbstractEventLoop] = uvloop.new_event_loop
     return factory
 
 

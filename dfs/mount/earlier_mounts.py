@@ -4,16 +4,14 @@ import subprocess
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from dfs.errors import DfsError
 from dfs.mount.handover.saved import SavedState, copies_directory, has_copies, reports, saved_directories
 from dfs.mount.supervisor import Held, python
 from dfs.runtime.log import get_logger
 from dfs.system import presence
-
-if TYPE_CHECKING:
-    from dfs.mount.task import Task
+lazy from dfs.mount.task import Task
 
 WAIT_S: Final = 5.0  # for the changes to be stored
 POLL_S: Final = 0.05
@@ -67,8 +65,6 @@ def _wait_for(statuses: dict[Path, _Status]) -> Iterator[str]:
 
 
 def _task_of(saved: SavedState) -> Task:
-    from dfs.mount.task import Task  # noqa: PLC0415 - it imports the client, which would slow every `dfs umount`
-
     return Task.from_text(saved.task())[0]
 
 

@@ -11,6 +11,7 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any, Final, NamedTuple
+lazy import asyncio
 
 from dfs.runtime.clock import SYSTEM_CLOCK, Clock
 from dfs.system.host import after_fork
@@ -79,8 +80,6 @@ class Resolver:
 
     async def resolve_async(self, host: str, wait_s: float) -> ResolvedAddresses:
         """Return the addresses of a host without blocking the event loop."""
-        import asyncio  # noqa: PLC0415 - blocking clients do not need it, and start 10% faster without it
-
         known, asked = self._begin_lookup(host)
         if asked is None:
             return known

@@ -28,7 +28,7 @@ import time
 from collections import deque
 from collections.abc import Mapping
 from itertools import chain
-from typing import TYPE_CHECKING, Protocol, cast
+from typing import Protocol, cast
 
 from dfs.config.values import NAME
 from dfs.errors import AuthenticationFailed, ConfigError, DfsError, FrameTooLarge, ProtocolError, VersionMismatch
@@ -36,9 +36,7 @@ from dfs.net.security.handshake import TLS_FIRST_BYTE
 from dfs.net.sockets import tls_handshake_error
 from dfs.raft.wire import SINGLE_MESSAGE_HEADER, RaftMessage, decode_body, join_bodies
 from dfs.runtime.log import get_logger
-
-if TYPE_CHECKING:
-    from dfs.net.security.tls import TlsSession
+lazy from dfs.net.security.tls import TlsSession, server_identity
 
 MAGIC = b"DFSr"
 NUMBERED_MAGIC = b"DFSn"  # a hello that ends with a secret number
@@ -404,8 +402,6 @@ class Link(asyncio.Protocol):
             self._send(self._session.start())
 
     def _start_tls(self) -> None:
-        from dfs.net.security.tls import TlsSession, server_identity  # noqa: PLC0415 - loads `ssl`
-
         self._tls = TlsSession(server_identity() if self._wanted is None else None)
 
     def _send(self, data: bytes) -> None:

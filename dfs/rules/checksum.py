@@ -11,6 +11,8 @@ from functools import lru_cache
 from importlib.machinery import PathFinder
 from importlib.util import find_spec, module_from_spec
 
+lazy from crc32c import crc32c as public_crc32c
+
 BLOCK_SIZE = 64 * 1024  # bytes covered by one CRC
 CRC_SIZE = 4  # bytes of one stored CRC
 
@@ -25,9 +27,7 @@ def _load_crc32c() -> Callable[..., int]:
     package = find_spec("crc32c")
     extension = PathFinder.find_spec("crc32c._crc32c", package.submodule_search_locations) if package else None
     if extension is None or extension.loader is None:
-        from crc32c import crc32c  # noqa: PLC0415 - fallback for a different package layout
-
-        return crc32c
+        return public_crc32c  # the layout of the package has changed
     module = module_from_spec(extension)
     extension.loader.exec_module(module)
     function: Callable[..., int] = module.crc32c

@@ -9,9 +9,9 @@ import errno
 import io
 import os
 import stat
-from collections.abc import Callable, Iterator
+from collections.abc import Buffer, Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dfs.client import DfsClient
 from dfs.client.namespace import core_of
@@ -24,9 +24,7 @@ from dfs.sync.attributes import Preserve, XattrChanges, Xattrs
 from dfs.system import presence
 from dfs.system.extended_attributes import get_xattr, list_xattrs, set_xattr
 from dfs.system.users import effective_user_id
-
-if TYPE_CHECKING:
-    from _typeshed import WriteableBuffer
+lazy from dfs.client.object_metadata import portable
 
 _NO_ROOM: Final = "the disk is full, or the attributes are too large for it (ext4 holds about 4 KiB per file)"
 
@@ -46,8 +44,6 @@ def remote_xattrs(status: FileStatus, preserve: Preserve) -> Xattrs:
     """Return the extended attributes of a cluster entry that the options select."""
     if not (status.xattrs and preserve.has_xattrs):
         return ()
-    from dfs.client.object_metadata import portable  # noqa: PLC0415
-
     return tuple(sorted(xattr for xattr in portable.exported(status).items() if preserve.copies_xattr(xattr[0])))
 
 
@@ -55,8 +51,6 @@ def without_restored(changes: XattrChanges, existing: Xattrs) -> XattrChanges:
     """Omit S3 metadata that a cluster file has already got, although it was not stored verbatim."""
     if (new := changes.get(PORTABLE_XATTR)) is None or (old := dict(existing).get(PORTABLE_XATTR)) is None:
         return changes
-    from dfs.client.object_metadata import portable  # noqa: PLC0415
-
     return _others(changes) if portable.is_restored(new, old) else changes
 
 
@@ -101,8 +95,6 @@ def set_remote_xattrs(client: DfsClient, path: str, changes: XattrChanges, *, fo
         client.set_attributes(path, new, follow_symlinks=follow_symlinks)
     if PORTABLE_XATTR not in changes:
         return
-    from dfs.client.object_metadata import portable  # noqa: PLC0415
-
     status = client.stat(path, with_xattrs=True) if follow_symlinks else core_of(client).entry(path, with_xattrs=True)
     name = basename(status.path)
     if not portable.is_converted(status, encoded := changes[PORTABLE_XATTR]):
@@ -119,8 +111,6 @@ def set_remote_xattrs(client: DfsClient, path: str, changes: XattrChanges, *, fo
 
 def initial_xattrs(client: DfsClient, path: Path, preserve: Preserve) -> tuple[tuple[str, bytes | None], ...]:
     """Return the attributes with which to create the copy of a local entry. See `UnchangedFile` for its content."""
-    from dfs.client.object_metadata import portable  # noqa: PLC0415
-
     xattrs = dict(local_xattrs(path, preserve))
     if not portable.is_metadata(xattrs.get(PORTABLE_XATTR, b"")):
         return tuple(xattrs.items())
@@ -136,8 +126,6 @@ def initial_xattrs(client: DfsClient, path: Path, preserve: Preserve) -> tuple[t
 def _converted(
     client: DfsClient, encoded: bytes, size: int, read: Callable[[int], bytes], name: str, mtime_us: int
 ) -> NewAttributes:
-    from dfs.client.object_metadata import portable  # noqa: PLC0415
-
     if not core_of(client).has_feature_level(LEVEL_OBJECTS):  # the metadata would outlive the content
         raise Unsupported(f"S3 metadata requires feature level {LEVEL_OBJECTS}")
     value = portable.decode(encoded)
@@ -155,7 +143,7 @@ class UnchangedFile(io.RawIOBase):
     def readable(self) -> bool:
         return True
 
-    def readinto(self, buffer: WriteableBuffer) -> int | None:
+    def readinto(self, buffer: Buffer) -> int | None:
         count, now = self._file.readinto(buffer), os.fstat(self._file.fileno())
         if (now.st_ino, now.st_ctime_ns) != (self._before.st_ino, self._before.st_ctime_ns):
             raise Conflict(f"{str(self._file.name)!r} changed while it was read; run the sync again")

@@ -5,8 +5,12 @@ import io
 import os
 import sys
 from typing import Any
+lazy import glob
 
 from dfs.system.host import IS_WINDOWS
+
+if sys.platform == "win32":
+    from dfs.system import windows
 
 
 def open_standard_streams() -> None:
@@ -42,8 +46,6 @@ def restart_in_utf8_mode() -> None:
 def prepare() -> None:
     """Set up the standard streams. On Windows, pipes and files get UTF-8 and LF, and a console gets colours."""
     if sys.platform == "win32":
-        from dfs.system import windows
-
         windows.prepare_console()
         if not sys.stdout.isatty():
             sys.stdout = io.TextIOWrapper(io.BufferedWriter(_Pipe(1, "w", closefd=False)))
@@ -70,7 +72,5 @@ class _Pipe(io.FileIO):
 def expand_wildcards(local_path: str) -> list[str]:
     """Return the paths that `*` and `?` in an argument match, or else the argument. Unix shells have done this."""
     if IS_WINDOWS and {"*", "?"} & set(local_path):  # no Windows name contains these
-        import glob
-
         return sorted(glob.glob(local_path.replace("[", "[[]"))) or [local_path]
     return [local_path]

@@ -7,6 +7,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, Final
+lazy import tempfile
 
 from dfs.system import presence
 
@@ -34,8 +35,6 @@ def descriptor_entry(target: Path) -> tuple[int, bool] | None:
 @contextlib.contextmanager
 def scratch_file(directory: Path | None) -> Iterator[IO[bytes]]:
     """Yield a temporary file for `rewound_path`. It has a name only on Windows, which has no /dev/fd."""
-    import tempfile  # noqa: PLC0415 - seldom needed
-
     with contextlib.ExitStack() as stack:
         if sys.platform == "win32":
             file = tempfile.NamedTemporaryFile(dir=directory, delete=False)  # noqa: SIM115

@@ -12,6 +12,7 @@ import stat
 import sys
 from collections.abc import Iterator
 from typing import Final
+lazy import fcntl
 
 # The size of one write. A file system with large folios allocates one folio per write if it can, and a larger folio is
 # less likely to reuse recently freed memory. With writes of 256 KiB or more, half of a new GiB came from memory that
@@ -63,8 +64,6 @@ else:
 
     def lock_file(fd: int, *, is_shared: bool = False) -> None:
         """Lock a file until it is closed; raise `BlockingIOError` if another descriptor has a conflicting lock."""
-        import fcntl
-
         fcntl.flock(fd, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
 
     def allocated_size(status: os.stat_result) -> int:
@@ -84,8 +83,6 @@ def write_all(fd: int, data: bytes) -> None:
     """
     appends = False
     if sys.platform == "linux":
-        import fcntl
-
         appends = bool(fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_APPEND) and stat.S_ISREG(os.fstat(fd).st_mode)
     while data:
         try:
@@ -109,8 +106,6 @@ def sync_file(path: str | os.PathLike[str]) -> None:
 def flush(fd: int) -> None:
     """Fsync a file. On macOS, only F_FULLFSYNC also flushes the drive's cache, and some file systems lack it."""
     if sys.platform == "darwin":
-        import fcntl
-
         try:
             fcntl.fcntl(fd, _F_FULLFSYNC)
         except OSError as error:

@@ -16,6 +16,7 @@ from collections.abc import Callable
 from itertools import repeat
 from pathlib import Path
 from typing import Any, Final
+lazy import ctypes
 
 from dfs.system.descriptors import remove
 from dfs.system.file_names import extended
@@ -150,8 +151,6 @@ class BatchedStat:
     """
 
     def __init__(self) -> None:
-        import ctypes  # noqa: PLC0415 - only a sync needs it
-
         self._statx = getattr(ctypes.CDLL(None), "statx", None) if sys.platform == "linux" else None
         buffer = ctypes.create_string_buffer(STATX_BATCH_SIZE * _STATX_SIZE)
         self._slots = [ctypes.byref(buffer, index * _STATX_SIZE) for index in range(STATX_BATCH_SIZE)]

@@ -13,6 +13,7 @@ import os
 import struct
 import sys
 from pathlib import Path
+lazy import fcntl
 
 _AT_FDCWD = -100
 _SIZE_MAX = 128  # MAX_HANDLE_SZ
@@ -45,8 +46,6 @@ def _file_system(path: Path) -> int | None:
 
 def _ext4_handle(path: Path) -> bytes:
     """Return the handle that ext4 would, or b"". Some container runtimes do not allow name_to_handle_at."""
-    import fcntl  # noqa: PLC0415 - `dfs admin export` imports this module on every system
-
     try:
         fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
         try:

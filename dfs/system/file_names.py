@@ -9,6 +9,7 @@ import unicodedata
 from collections.abc import Collection, Generator
 from pathlib import Path
 from typing import Final, Self
+lazy import ctypes
 
 from dfs.system.host import IS_WINDOWS
 from dfs.system.mounts import read_mounts
@@ -51,8 +52,6 @@ def name_problem(name: str) -> str:
 def path_problem(path: Path) -> str:
     """Return why this operating system cannot download to a path although its names are valid, or ""."""
     if sys.platform == "win32":
-        import ctypes  # noqa: PLC0415 - it would slow down every start
-
         text = os.fspath(path.absolute())
         is_long = _windows_length(text) > WINDOWS_PATH_MAX and not text.startswith(_PREFIX)
         if is_long and not getattr(ctypes.windll.ntdll, "RtlAreLongPathsEnabled", int)() & 0xFF:

@@ -5,6 +5,7 @@ import sys
 import time
 from collections.abc import Callable
 from typing import Final
+lazy from datetime import UTC, datetime, timedelta
 
 IS_LINUX: Final = sys.platform == "linux"  # servers and the mount need it
 IS_WINDOWS: Final = sys.platform == "win32"
@@ -21,8 +22,6 @@ def calendar_time(seconds: float, *, is_local: bool) -> time.struct_time:
     try:
         return time.localtime(seconds) if is_local else time.gmtime(seconds)
     except OSError:
-        from datetime import UTC, datetime, timedelta  # noqa: PLC0415 - seldom needed
-
         offset_s = time.timezone if is_local else 0
         return (datetime.fromtimestamp(0, UTC) + timedelta(seconds=seconds - offset_s)).timetuple()
 

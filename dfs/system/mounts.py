@@ -4,6 +4,7 @@ import os
 import re
 from pathlib import Path
 from typing import Final, NamedTuple
+lazy import ctypes
 
 MOUNT_TABLE: Final = Path("/proc/self/mountinfo")
 _ESCAPED: Final = re.compile(rb"\\([0-3][0-7]{2})")
@@ -53,8 +54,6 @@ def unescaped(field: str) -> str:
 
 def call_mount(source: str | Path | None, target: Path, kind: str | None, flags: int, data: str | None = None) -> int:
     """Call mount(2). Return the error number, or 0 on success."""
-    import ctypes  # noqa: PLC0415 - most commands never need it
-
     *names, options = (None if text is None else os.fsencode(text) for text in (source, target, kind, data))
     libc = ctypes.CDLL(None, use_errno=True)
     return ctypes.get_errno() if libc.mount(*names, ctypes.c_ulong(flags), options) else 0

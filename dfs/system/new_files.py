@@ -10,6 +10,9 @@ from typing import Final
 
 from dfs.system.syscalls import unnamed_file_flags
 
+if sys.platform == "win32":
+    from dfs.system import windows
+
 _NO_LINKS: Final = frozenset({errno.EPERM, errno.EOPNOTSUPP, errno.ENOTSUP, errno.ENOSYS, errno.EMLINK})
 
 
@@ -37,8 +40,6 @@ def name_if_absent(temporary: Path, target: Path) -> bool:
     """
     try:
         if sys.platform == "win32":
-            from dfs.system import windows  # noqa: PLC0415 - only Windows can import it
-
             windows.despite_scanners(lambda: temporary.rename(target))  # there, rename never replaces
         else:
             os.link(temporary, target)

@@ -9,6 +9,8 @@ import re
 import stat
 import sys
 from typing import Final
+lazy import grp
+lazy import pwd
 
 NOBODY: Final = 65534  # the user and group to which NFS and Linux map an unknown one
 HAS_OWNERS: Final = sys.platform != "win32"  # whether local files have numeric owners and permission bits
@@ -61,8 +63,6 @@ def copy_rights(original: os.stat_result, fd: int) -> None:
 def find_user(name: str) -> tuple[int, int] | None:
     """Return the uid and the login gid of a user, or None if this machine has no such user."""
     with contextlib.suppress(ImportError, KeyError):
-        import pwd
-
         found = pwd.getpwnam(name)
         return found.pw_uid, found.pw_gid
     return None
@@ -71,8 +71,6 @@ def find_user(name: str) -> tuple[int, int] | None:
 def find_group(name: str) -> int | None:
     """Return the gid of a group, or None if this machine has no such group."""
     with contextlib.suppress(ImportError, KeyError):
-        import grp
-
         return grp.getgrnam(name).gr_gid
     return None
 
@@ -80,8 +78,6 @@ def find_group(name: str) -> int | None:
 def user_name(uid: int) -> str:
     """Return the name of a user, or the number if this machine has no such user."""
     with contextlib.suppress(ImportError, KeyError, OverflowError):
-        import pwd
-
         return pwd.getpwuid(uid).pw_name
     return str(uid)
 
@@ -89,8 +85,6 @@ def user_name(uid: int) -> str:
 def group_name(gid: int) -> str:
     """Return the name of a group, or the number if this machine has no such group."""
     with contextlib.suppress(ImportError, KeyError, OverflowError):
-        import grp
-
         return grp.getgrgid(gid).gr_name
     return str(gid)
 

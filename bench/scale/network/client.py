@@ -12,10 +12,9 @@ import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
-if TYPE_CHECKING:
-    from dfs.client import DfsClient
+lazy from dfs.client import DfsClient
 
 MB: Final = 10**6
 READ_MB: Final = 4  # of a random read
@@ -99,8 +98,6 @@ def main(task: Task) -> None:
     if task.mount_point:
         serve(partial(mount_job, task, blocks))
         return
-    from dfs.client import DfsClient  # noqa: PLC0415 - the clients of a mount start faster without it
-
     with DfsClient.connect() as dfs:
         dfs.stat("/")  # connect before the timing starts
         serve(partial(library_job, dfs, task, blocks))

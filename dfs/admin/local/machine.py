@@ -12,6 +12,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
+lazy import resource
 
 from dfs.admin.local import sync_probe
 from dfs.admin.local.cluster import LocalCluster
@@ -185,8 +186,6 @@ def _mounts() -> dict[int, _Mount]:
 
 def _descriptor_limits(config: ClusterConfig) -> dict[str, int]:
     """Return the open file limit of each running `dfs up` daemon, and the limit that a new daemon would get."""
-    import resource  # noqa: PLC0415 - `dfs doctor` imports this module on every system
-
     limits = {"this shell": _limit(resource.getrlimit(resource.RLIMIT_NOFILE)[1])}
     try:
         pids = LocalCluster(config).pids()

@@ -8,6 +8,8 @@ import functools
 from collections.abc import Mapping, Sequence
 from typing import Final
 
+lazy from pyeclib import ec_iface
+
 from dfs.errors import DfsError, InternalError, Unsupported
 from dfs.rules.checksum import BLOCK_SIZE, Buffer
 from dfs.rules.erasure import DATA_COUNT_MAX, PARITY_COUNT_MAX, Code
@@ -27,15 +29,14 @@ class Codec:
         """Raise `Unsupported` if pyeclib is unavailable or does not compute the stored format."""
         self._code = code
         try:
-            from pyeclib.ec_iface import ECDriver, ECDriverError  # noqa: PLC0415 - most clusters never need it
+            make_driver = ec_iface.ECDriver  # this imports the library
         except (ImportError, OSError) as error:
             raise _unavailable(str(error)) from None
-        self._library_error = ECDriverError
         try:
-            self._driver = ECDriver(k=code.data_count, m=code.parity_count, ec_type="isa_l_rs_cauchy")
+            self._driver = make_driver(k=code.data_count, m=code.parity_count, ec_type="isa_l_rs_cauchy")
             # pyeclib needs its fragment headers. They differ between its releases, so they are not stored.
             self._headers = [it[:-BLOCK_SIZE] for it in self._driver.encode(bytes(code.data_count * BLOCK_SIZE))]
-        except ECDriverError as error:
+        except ec_iface.ECDriverError as error:
             raise _unavailable(str(error)) from None
         self._fragment_size = len(self._headers[0]) + BLOCK_SIZE
         self._check_known_vector()
@@ -45,7 +46,7 @@ class Codec:
         stripe = b"".join(map(padded, data)).ljust(self._code.data_count * BLOCK_SIZE, b"\0")
         try:
             return self._driver.encode(stripe)[position][-BLOCK_SIZE:]
-        except self._library_error as error:
+        except ec_iface.ECDriverError as error:
             raise InternalError(f"pyeclib could not encode a stripe: {error}") from None
 
     def decode(self, blocks: Mapping[int, Buffer], position: int) -> bytes:
@@ -55,7 +56,7 @@ class Codec:
         ]
         try:
             return self._driver.reconstruct(fragments, [position])[0][-BLOCK_SIZE:]
-        except self._library_error as error:
+        except ec_iface.ECDriverError as error:
             raise InternalError(f"pyeclib could not decode a stripe: {error}") from None
 
     def _check_known_vector(self) -> None:

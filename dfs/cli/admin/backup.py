@@ -7,6 +7,7 @@ from dfs.cli.context import Cli
 from dfs.cli.group import Command, json_option, pass_cli
 from dfs.cli.progress import waiting_printer
 from dfs.health.documents import backup_json
+lazy from dfs.cli.admin.backup_inspection import list_backups, verify_backups
 
 
 @click.command("backup", cls=Command)
@@ -46,12 +47,8 @@ def admin_backup(
     if force and delete_id is None:
         raise click.UsageError("--force needs --delete")
     if is_list:
-        from dfs.cli.admin.backup_inspection import list_backups
-
         list_backups(cli, as_json=as_json)
     elif is_verify:
-        from dfs.cli.admin.backup_inspection import verify_backups
-
         verify_backups(cli, backup_id, is_all=is_all, as_json=as_json)
     elif delete_id is not None:
         cli.client.admin.delete_backup(delete_id, force=force)

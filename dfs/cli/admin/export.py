@@ -15,6 +15,7 @@ from dfs.cli.transfer.targets import check_target, is_stdout
 from dfs.client.local_files import is_special, replacing
 from dfs.errors import LocalError
 from dfs.system import presence
+lazy from dfs.admin.recovery import exports
 
 DATA_DIR: Final = click.Path(file_okay=False, path_type=Path)
 DATA_DIR_HELP: Final = "Read the state from the data directory of a stopped master instead of the leader."
@@ -33,8 +34,6 @@ def admin_export(cli: Cli, file: str, force: bool, data_dir: Path | None) -> Non
     but no chunk data. Its last line has record counts and a checksum. The leader keeps serving requests during the
     export, and keeps the chunks that it references for export_keep.
     """
-    from dfs.admin.recovery import exports
-
     file = "-" if is_stdout(file) else file
     if file != "-":
         check_target(cli, Path(file))

@@ -1,7 +1,7 @@
 """The `admin` subcommands that add, remove and move masters."""
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 from msgspec.structs import asdict
@@ -14,9 +14,7 @@ from dfs.cli.quantities import Seconds
 from dfs.client.api.admin import CHANGE_WAIT_S
 from dfs.config import ClusterConfig
 from dfs.net.members import differences
-
-if TYPE_CHECKING:
-    from dfs.net.messages import MemberList
+lazy from dfs.net.messages import MemberList
 
 _address_option: Final = click.option(
     "--address", metavar="HOST:PORT", help="The address for clients (default: from cluster.ini)."

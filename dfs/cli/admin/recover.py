@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -13,13 +13,17 @@ from dfs.cli.group import Command, json_option, pass_cli
 from dfs.errors import ConfigError, InvalidArgument, NotFound
 from dfs.rules.formatting import shell_quote
 from dfs.runtime.clock import SYSTEM_CLOCK
-
-if TYPE_CHECKING:
-    from dfs.admin.recovery.commands import CommandWriter, MachineCommand
-    from dfs.admin.recovery.copies import MetadataCopy
-    from dfs.admin.recovery.inventory import Inventory
-    from dfs.admin.recovery.plan import RecoveryPlan, RecoveryStep
-    from dfs.config import ClusterConfig
+lazy from dfs import config as configuration
+lazy from dfs.admin.local import backup_restore
+lazy from dfs.admin.local.served import is_served
+lazy from dfs.admin.recovery.commands import CommandWriter, MachineCommand, Supervisor
+lazy from dfs.admin.recovery.copies import MetadataCopy, contains, is_abandoned, is_empty, newest_copies
+lazy from dfs.admin.recovery.inventory import MAY_BE_LOADING, Inventory
+lazy from dfs.admin.recovery.plan import RecoveryPlan, RecoveryStep, plan_recovery, restore_steps, served_copy
+lazy from dfs.admin.recovery.search import take_inventory
+lazy from dfs.config import ClusterConfig
+lazy from dfs.net.security.auth import ClusterKey
+lazy from dfs.net.sockets import is_own_address
 
 
 @click.command("recover", cls=Command)
@@ -34,12 +38,6 @@ def admin_recover(cli: Cli, paths: tuple[Path, ...], name: str | None, as_json: 
     servers, and any EXPORT or DIRECTORY that you name. Run it on a master's machine, and again after any step that
     fails. It exits with 3 if it finds no copy.
     """
-    from dfs.admin.local import backup_restore
-    from dfs.admin.recovery.copies import newest_copies
-    from dfs.admin.recovery.plan import RecoveryPlan, plan_recovery
-    from dfs.admin.recovery.search import take_inventory
-    from dfs.net.security.auth import ClusterKey
-
     config = masters_config(cli)
     key = ClusterKey.load(config.secret_file, config.name)
     found = take_inventory(config, key, backup_restore.search(config, key), paths=paths)
@@ -72,11 +70,6 @@ def masters_config(cli: Cli) -> ClusterConfig:
 
 
 def command_writer(cli: Cli, config: ClusterConfig) -> CommandWriter:
-    from dfs import config as configuration
-    from dfs.admin.local.served import is_served
-    from dfs.admin.recovery.commands import CommandWriter, Supervisor
-    from dfs.net.sockets import is_own_address
-
     local = frozenset(master.name for master in config.masters if is_own_address(master.address))
     if config.source == configuration.SYSTEM_CONFIG:
         return CommandWriter(config.masters, local, Supervisor.SYSTEMD)
@@ -99,8 +92,6 @@ def command_lines(commands: Iterable[MachineCommand], write: CommandWriter, inde
 
 
 def _named(found: Inventory, name: str) -> MetadataCopy:
-    from dfs.admin.recovery.copies import is_empty
-
     copies = [copy for copy in found.copies if not is_empty(copy.summary)]
     for copy in copies:
         if copy.name in (name, str(Path(name).absolute())):
@@ -111,8 +102,6 @@ def _named(found: Inventory, name: str) -> MetadataCopy:
 
 def _standing(copy: MetadataCopy, found: Inventory, newest: Sequence[MetadataCopy]) -> str:
     """Return how a copy compares: newest, diverged (it has changes that the newest lacks), given up, older or empty."""
-    from dfs.admin.recovery.copies import contains, is_abandoned, is_empty
-
     if is_empty(copy.summary):
         return "empty"
     if is_abandoned(copy, found.copies):
@@ -152,8 +141,6 @@ def _advice_lines(
     again: str,
     write: CommandWriter,
 ) -> Iterator[str]:
-    from dfs.admin.recovery.copies import contains
-
     yield ""
     for other in newest:
         if not contains(wanted.summary, other.summary):
@@ -181,9 +168,6 @@ def _advice_lines(
 
 
 def _plan_lines(found: Inventory, wanted: MetadataCopy, plan: RecoveryPlan, write: CommandWriter) -> Iterator[str]:
-    from dfs.admin.recovery.copies import contains
-    from dfs.admin.recovery.plan import restore_steps, served_copy
-
     if plan.action != "restore":
         verb = "serves" if found.leader is not None else "will serve"
         verdict = "no copy in the list is newer" if found.out_of_reach() else "it needs no restore"
@@ -218,8 +202,6 @@ def _plan_lines(found: Inventory, wanted: MetadataCopy, plan: RecoveryPlan, writ
 
 def _waiting_lines(found: Inventory) -> Iterator[str]:
     """Advise waiting if the masters may only be electing a leader or loading their state."""
-    from dfs.admin.recovery.inventory import MAY_BE_LOADING
-
     able = [it for it in found.masters if it.role not in ("", "joining") and it.has_state and not it.is_excluded]
     if found.leader is None and len(able) > len(found.masters) // 2:
         yield "The masters may still be starting or electing a leader. Wait, and run this command again."

@@ -1,12 +1,10 @@
 """The text and JSON output of a rehearsed restore (dfs.admin.local.backup_rehearsal)."""
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from dfs.cli import output
-
-if TYPE_CHECKING:
-    from dfs.admin.local.backup_rehearsal import Rehearsal
+lazy from dfs.admin.local.backup_rehearsal import Rehearsal
 
 PATHS_SHOWN_MAX: Final = 10  # per kind of problem
 

@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -20,12 +20,16 @@ from dfs.errors import InvalidArgument
 from dfs.health.documents import backup_file_json
 from dfs.net.security.auth import ClusterKey
 from dfs.rules.formatting import shell_quote
-
-if TYPE_CHECKING:
-    from dfs.admin.local.backup_restore import Search
-    from dfs.admin.recovery.commands import CommandWriter, MachineCommand
-    from dfs.admin.recovery.installation import Installation
-    from dfs.master.raft_state import MasterState
+lazy from dfs.admin.local import backup_restore
+lazy from dfs.admin.local.backup_rehearsal import rehearse
+lazy from dfs.admin.local.backup_restore import Search
+lazy from dfs.admin.recovery.commands import CommandWriter, MachineCommand
+lazy from dfs.admin.recovery.installation import Installation
+lazy from dfs.admin.recovery.search import read_export_file
+lazy from dfs.cli.admin.rehearsal_report import rehearsal_lines
+lazy from dfs.cli.cluster.key import disabled_keys, disabled_keys_notice
+lazy from dfs.master.raft_state import MasterState
+lazy from dfs.master.state.queries.lineage import summarize
 
 
 def _target_options[CommandT: Callable[..., Any]](command: CommandT) -> CommandT:
@@ -51,9 +55,6 @@ def admin_restore(cli: Cli, /, is_list: bool, backup_id: str | None, as_json: bo
     The command refuses while a master with a newer state is running. If it finds a newer copy elsewhere, it asks for
     confirmation on a terminal, but only warns in a script. It is safe to interrupt and run again.
     """
-    from dfs.admin.local import backup_restore
-    from dfs.cli.cluster.key import disabled_keys
-
     dialog = _Dialog(cli, masters_config(cli), **options)
     key = ClusterKey.load(dialog.config.secret_file, dialog.config.name)
     found = backup_restore.search(dialog.config, key)
@@ -115,8 +116,6 @@ def admin_import(cli: Cli, /, file: Path, is_verify: bool, **options: Any) -> No
     The command refuses while a master with a newer state is running. If it finds a newer copy elsewhere, it asks for
     confirmation on a terminal, but only warns in a script. It is safe to interrupt and run again.
     """
-    from dfs.master.state.queries.lineage import summarize
-
     dialog = _Dialog(cli, masters_config(cli), **options)
     if is_verify:
         _verify_export(dialog.config, file)
@@ -133,10 +132,6 @@ def admin_import(cli: Cli, /, file: Path, is_verify: bool, **options: Any) -> No
 
 
 def _verify_export(config: ClusterConfig, file: Path) -> None:
-    from dfs.admin.local.backup_rehearsal import rehearse
-    from dfs.admin.recovery.search import read_export_file
-    from dfs.cli.admin.rehearsal_report import rehearsal_lines
-
     result = rehearse(read_export_file(file), config, ClusterKey.load(config.secret_file, config.name))
     output.messages(rehearsal_lines(result))
     if not result.is_restorable:
@@ -159,8 +154,6 @@ class _Dialog:
 
     @cached_property
     def installation(self) -> Installation:
-        from dfs.admin.recovery.installation import Installation
-
         return Installation(self.config, self.names, self.write.local, self.replaces, self)
 
     @property
@@ -186,8 +179,6 @@ class _Dialog:
         return not is_terminal or self.is_confirmed or confirm("continue with the older state?")
 
     def print_next(self, state: MasterState, task: str, commands: Sequence[MachineCommand]) -> None:
-        from dfs.cli.cluster.key import disabled_keys_notice
-
         output.messages(disabled_keys_notice(state.parts.keys))
         if self.others:
             names = ", ".join(master.name for master in self.others)

@@ -5,7 +5,6 @@ import tempfile
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
@@ -19,10 +18,9 @@ from dfs.errors import LocalError
 from dfs.rules.formatting import count_text
 from dfs.system import presence
 from dfs.system.files import PRIVATE_MODE, make_directory
-
-if TYPE_CHECKING:
-    from dfs.admin.site_settings.plan import Step
-    from dfs.admin.site_settings.site import Applier
+lazy from dfs.admin.site_settings.document import FILE_SIZE_MAX, decode, encode
+lazy from dfs.admin.site_settings.plan import KEY, KEY_FILE, Action, Consent, Step, make_plan
+lazy from dfs.admin.site_settings.site import Applier, observe, read_settings
 
 
 @click.group("settings", cls=SubcommandGroup)
@@ -43,9 +41,6 @@ def settings_save(cli: Cli, file: str, force: bool) -> None:
 
     The file contains no secret, and changes only when the settings do.
     """
-    from dfs.admin.site_settings.document import encode
-    from dfs.admin.site_settings.site import read_settings
-
     if is_stdout(file):
         sys.stdout.buffer.write(encode(read_settings(cli.client)))
         return
@@ -90,10 +85,6 @@ def settings_apply(
     Keys get new secrets. No setting is removed, no existing key is changed, and no directory is created. If a setting
     is blocked or fails, the others are applied and the exit code is 1. It is safe to run the command again.
     """
-    from dfs.admin.site_settings.document import FILE_SIZE_MAX, decode
-    from dfs.admin.site_settings.plan import KEY, KEY_FILE, Action, Consent, make_plan
-    from dfs.admin.site_settings.site import Applier, observe
-
     with click.open_file(file, "rb") as stream:
         saved = decode(stream.read(FILE_SIZE_MAX + 1), file)
     target = observe(cli.client, saved, key_dir, cli.client_config())

@@ -3,7 +3,7 @@
 import sys
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
@@ -13,9 +13,11 @@ from dfs.cli.exit_codes import CommandError, confirm
 from dfs.cli.group import Command, SubcommandGroup, json_option, pass_cli
 from dfs.cli.quantities import Count, Duration
 from dfs.errors import LocalError
-
-if TYPE_CHECKING:
-    from dfs.admin.chaos.session import RunOptions
+lazy from dfs.admin.chaos import report, session
+lazy from dfs.admin.chaos import report as reports
+lazy from dfs.admin.chaos.nodes import Commands
+lazy from dfs.admin.chaos.scenario import KINDS
+lazy from dfs.admin.chaos.session import RunOptions, plan, undo_unfinished
 
 EXIT_REFUSED: Final = 2  # the run was refused before any fault, or was inconclusive
 DURATION_S_MAX: Final = 3600.0
@@ -110,8 +112,6 @@ def chaos_plan(cli: Cli, /, as_json: bool, **options: Any) -> None:
     The plan lists times, targets, signals and commands. It names the current leader; a real run targets whichever
     master is the leader at the time of the fault. Exits with 2 if the run would be refused.
     """
-    from dfs.admin.chaos.session import plan
-
     found = plan(_scenario(cli, options))
     if as_json:
         output.print_json(found.as_json())
@@ -143,9 +143,6 @@ def chaos_run(cli: Cli, /, as_json: bool, dry_run: bool, yes: bool, directory: s
 
     Exit codes: 0 all guarantees held, 1 a guarantee was violated, 2 refused or inconclusive.
     """
-    from dfs.admin.chaos import report as reports
-    from dfs.admin.chaos import session
-
     run_options = _scenario(cli, options)
     if dry_run:
         click.get_current_context().invoke(chaos_plan, as_json=as_json, **options)
@@ -177,10 +174,6 @@ def _print(lines: Iterable[str]) -> None:
 
 
 def _scenario(cli: Cli, options: dict[str, Any]) -> RunOptions:
-    from dfs.admin.chaos.nodes import Commands
-    from dfs.admin.chaos.scenario import KINDS
-    from dfs.admin.chaos.session import RunOptions
-
     unknown = [kind for kind in options["faults"] if kind not in KINDS]
     if unknown:
         raise click.UsageError(f"unknown fault {unknown[0]!r}; valid faults: {', '.join(KINDS)}")
@@ -228,8 +221,6 @@ def chaos_undo(is_list: bool, as_json: bool) -> None:
     A run normally cleans up after itself. This command is needed only after SIGKILL or a machine crash, and is
     idempotent. Exits with 1 if a step fails; that step stays recorded for the next attempt.
     """
-    from dfs.admin.chaos.session import undo_unfinished
-
     found = undo_unfinished(is_list=is_list)
     if as_json:
         output.print_json(
@@ -252,8 +243,6 @@ def chaos_report(directory: str, as_json: bool) -> None:
 
     The exit code is that of the original run.
     """
-    from dfs.admin.chaos import report
-
     found = report.load(Path(directory))
     written = report.write_pictures(Path(directory), found)
     if as_json:

@@ -15,6 +15,8 @@ from dfs.config import ChunkServerConfig, ClusterConfig, MasterConfig
 from dfs.config.values import NAME
 from dfs.errors import ConfigError
 from dfs.runtime.log import FILE_VARIABLE
+lazy from dfs.chunk.daemon import run as run_chunk_server
+lazy from dfs.master.daemon import run as run_master
 
 UMASK: Final = 0o077  # keep the daemon's files private however it is started, as deploy/*.service does
 
@@ -50,10 +52,8 @@ def master_command(cli: Cli, name: str | None) -> None:
     """Run a master until SIGTERM."""
     config = cli.cluster_config()
     name = config.master(_name(config.masters, "master") if name is None else name).name
-    from dfs.master.daemon import run
-
     _prepare(config)
-    run(config, name)
+    run_master(config, name)
 
 
 @command("chunk")
@@ -66,7 +66,5 @@ def chunk_command(cli: Cli, name: str | None, rack: str | None) -> None:
     name = config.chunk_server(_name(config.chunk_servers, "chunk server") if name is None else name).name
     if rack is not None:
         config = _with_rack(config, name, rack)
-    from dfs.chunk.daemon import run
-
     _prepare(config)
-    run(config, name)
+    run_chunk_server(config, name)

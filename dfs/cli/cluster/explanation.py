@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from dfs.cli import output
 from dfs.cli.output import count_text, display, duration_text, size_text
@@ -23,9 +23,7 @@ from dfs.rules.erasure import UNREADABLE
 from dfs.rules.formatting import shell_quote
 from dfs.rules.ids import ServerId
 from dfs.rules.protection import Layout
-
-if TYPE_CHECKING:
-    from dfs.client.calls.versions import Version
+lazy from dfs.client.calls.versions import Version
 
 NAMES_MAX = 8  # servers or files listed in one sentence
 UP = frozenset({"alive", "slow"})  # server states that accept new replicas

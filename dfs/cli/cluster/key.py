@@ -29,6 +29,8 @@ from dfs.rules.formatting import names_text, rough_duration, shell_quote
 from dfs.rules.quantities import parse_expiry
 from dfs.runtime.clock import SYSTEM_CLOCK
 from dfs.system import presence
+lazy from dfs.health.checks.buckets import why_inactive
+lazy from dfs.s3.setting_survey import settings_of_keys
 
 AHEAD_SHOWN_MS: Final = 5_000  # a smaller difference between the clocks may be message delay
 
@@ -201,9 +203,6 @@ def key_enable(cli: Cli, names: tuple[str, ...], as_json: bool) -> None:
 
 def _bucket_settings(cli: Cli, key_ids: set[bytes], *, only_active: bool = False) -> list[str]:
     """Describe the bucket settings that act as these keys. An error is ignored, because the keys have changed."""
-    from dfs.health.checks.buckets import why_inactive
-    from dfs.s3.setting_survey import settings_of_keys
-
     subjects = {"policy": "public access to", "lifecycle": "the expiry of objects in"}
     with contextlib.suppress(DfsError):
         found = [it for it in settings_of_keys(cli.client, key_ids) if not (only_active and why_inactive(it))]

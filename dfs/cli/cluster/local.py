@@ -27,6 +27,7 @@ from dfs.net.sockets import is_own_address
 from dfs.rules.formatting import shell_quote
 from dfs.runtime.clock import Deadline
 from dfs.system import presence
+lazy from dfs.mount import device
 
 WAIT: Final = (
     "Seconds to wait for the cluster to become healthy, or for a loading master to make progress (default 60)."
@@ -224,8 +225,6 @@ def down_command(cli: Cli, names: tuple[str, ...], grace_s: float) -> None:
     `dfs up NODE` starts them again. The command fails if a named node runs but was not started by `dfs up`, or if a
     node does not exit after SIGKILL.
     """
-    from dfs.mount.device import mounts
-
     config = cli.cluster_config()
     local = LocalCluster(config)
     if names:
@@ -242,7 +241,9 @@ def down_command(cli: Cli, names: tuple[str, ...], grace_s: float) -> None:
         output.notice(f"dfs: down: warning: {_cannot_stop(local, foreign)}")
     # The mount table has only the cluster's name, which several clusters may share. Scripts rely on the piped text.
     advice = "if it belongs to this cluster" if sys.stdout.isatty() else "to unmount"
-    own = [str(it.mount_point) for it in mounts() if it.may_belong_to(config.name) and os.geteuid() in (0, it.user)]
+    own = [
+        str(it.mount_point) for it in device.mounts() if it.may_belong_to(config.name) and os.geteuid() in (0, it.user)
+    ]
     for directory in own:
         output.message(f"still mounted: {output.display(directory)} ({advice}: dfs umount {shell_quote(directory)})")
     if own and sys.stdout.isatty():

@@ -8,6 +8,7 @@ import click
 from dfs.cli import exit_codes, output
 from dfs.cli.exit_codes import CommandError
 from dfs.cli.group import command
+lazy from dfs.s3.protocol.key_listings import read_listing, unusable_keys
 
 BLOCK_SIZE: Final = 1 << 20
 
@@ -29,8 +30,6 @@ def s3_check_command(listing: BinaryIO, listing_format: str) -> None:
     may all begin with their bucket. An object with content whose key ends with a slash is detected only in the format
     `mc`, which has sizes. The command needs no cluster, and holds all keys in memory.
     """
-    from dfs.s3.protocol.key_listings import read_listing, unusable_keys
-
     try:
         sizes = read_listing(iter(partial(listing.read, BLOCK_SIZE), b""), listing_format)
     except ValueError as error:

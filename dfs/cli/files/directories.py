@@ -9,6 +9,7 @@ from dfs.cli.context import Cli
 from dfs.cli.group import command, json_option, pass_cli
 from dfs.cli.operands import REMOTE, REMOTE_DIRECTORY, expand, operands
 from dfs.errors import DirectoryNotEmpty, LocalError, NotADirectory, NotFound
+lazy from dfs.net.parts import Kind
 
 
 @command("pwd")
@@ -31,8 +32,6 @@ def cd_command(cli: Cli, path: str | None) -> None:
     The default is /, or the directory of your access key.
     The directory is saved in your settings and applies to all later commands, in every terminal.
     """
-    from dfs.net.parts import Kind
-
     settings = cli.settings
     if path is None:
         target = cli.root

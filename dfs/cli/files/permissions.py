@@ -4,6 +4,7 @@ import re
 import stat
 from collections.abc import Callable, Iterator
 from typing import Final
+lazy import os
 
 import click
 
@@ -128,8 +129,6 @@ def chgrp_command(cli: Cli, group: str, paths: tuple[str, ...], recursive: bool,
 
 
 def current_umask() -> int:
-    import os
-
     umask = os.umask(0o022)
     os.umask(umask)
     return umask

@@ -20,6 +20,7 @@ from dfs.errors import DfsError, NotFound
 from dfs.net.messages import GetClusterStatusReply
 from dfs.net.parts import TrashEntry
 from dfs.rules.formatting import count_text
+lazy from dfs.health.checks.chunks import full_text
 
 
 @command("undelete")
@@ -219,6 +220,4 @@ def full_note(cli: Cli, status: GetClusterStatusReply) -> str:
     """Describe a full cluster. Return "" if it has space, or in a pipe, where scripts rely on the text."""
     if not sys.stdout.isatty():
         return ""
-    from dfs.health.checks.chunks import full_text
-
     return full_text(status, cli.client_config())

@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable, Iterable
 from itertools import accumulate, islice
 from pathlib import Path, PurePath, PurePosixPath
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dfs import paths
 from dfs.cli.context import Cli
@@ -15,10 +15,9 @@ from dfs.errors import DfsError, LocalError
 from dfs.net.sockets import NAME_WAIT_S, is_own_address
 from dfs.sync.patterns import Rules
 from dfs.system.host import IS_LINUX
-
-if TYPE_CHECKING:
-    from dfs.cli.transfer.runner import Run
-    from dfs.client import DfsClient
+lazy from dfs.cli.transfer.runner import Run
+lazy from dfs.client import DfsClient
+lazy from dfs.mount import device
 
 COMPARED_MAX: Final = 1000  # the number of entries compared to identify a mounted cluster
 
@@ -42,10 +41,8 @@ def _own_mounts(cli: Cli, resolved: Path, *, with_unresponsive: bool = False) ->
     """Return the mount point and cluster path of each mount of this cluster that is above, at or below `resolved`."""
     if not IS_LINUX:
         return []
-    from dfs.mount.device import mounts
-
     own = []
-    for mount in mounts():
+    for mount in device.mounts():
         if resolved.is_relative_to(mount.mount_point) or mount.mount_point.is_relative_to(resolved):
             try:
                 is_own = mount.may_belong_to(cli.access()[0].cluster) and is_mount_of(

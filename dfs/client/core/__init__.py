@@ -7,7 +7,7 @@ import contextlib
 import math
 import threading
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dfs.client.calls.attributes import creator, with_creator
 from dfs.client.calls.locks import LockHolder
@@ -21,13 +21,11 @@ from dfs.net import messages as m
 from dfs.net.parts import FileStatus, NewAttributes
 from dfs.rules.feature_level import LEVEL_EXTENT_PAGES
 from dfs.runtime.clock import Deadline
-
-if TYPE_CHECKING:
-    from dfs.client.core.transfers import Transfers
-    from dfs.client.read.chunks import ReplicaReader
-    from dfs.client.read.download import Download
-    from dfs.client.rpc.leader_channel import LeaderChannel
-    from dfs.client.write.upload import Upload
+lazy from dfs.client.core.transfers import Transfers
+lazy from dfs.client.read.chunks import ReplicaReader
+lazy from dfs.client.read.download import Download
+lazy from dfs.client.rpc.leader_channel import LeaderChannel
+lazy from dfs.client.write.upload import Upload
 
 PARALLEL = 4  # default number of chunks read concurrently
 PARALLEL_MAX = 32
@@ -97,8 +95,6 @@ class Core(Caller):
         return self._transfers or self._load_transfers()
 
     def _load_transfers(self) -> Transfers:
-        from dfs.client.core.transfers import Transfers  # noqa: PLC0415
-
         self._owner.check()
         with self._lock:
             self._transfers = self._transfers or Transfers(
@@ -138,8 +134,6 @@ class Core(Caller):
     def leader_channel(self) -> LeaderChannel:
         """Return the fast path for read requests from the running event loop. It bypasses the interceptors."""
         if self._leader_channel is None:
-            from dfs.client.rpc.leader_channel import LeaderChannel  # noqa: PLC0415 - loads `asyncio`
-
             self._leader_channel = LeaderChannel(self.masters, self.key)
         return self._leader_channel
 

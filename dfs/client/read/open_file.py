@@ -6,10 +6,10 @@ by byte range and cached. They are located again only if no known replica of a c
 
 import io
 import threading
-from collections.abc import Iterable, Sequence
+from collections.abc import Buffer, Iterable, Sequence
 from contextlib import closing
 from itertools import chain, pairwise
-from typing import TYPE_CHECKING, Final, NoReturn
+from typing import Final, NoReturn
 
 from dfs.client.parallel import Cancellation, in_order
 from dfs.client.plan import MOVES_MAX, ExtentMoved, Located, Relocate
@@ -23,10 +23,6 @@ from dfs.errors import InvalidArgument
 from dfs.net.messages import RANGES_SIZE_MAX
 from dfs.net.parts import FileStatus
 from dfs.rules.checksum import BLOCK_SIZE
-
-if TYPE_CHECKING:
-    from _typeshed import WriteableBuffer
-
 
 RANGE_SIZE_MAX: Final = 2 * 1024 * 1024  # bytes; a range up to this size, such as a Parquet column, is not streamed
 
@@ -91,7 +87,7 @@ class DfsFile(io.RawIOBase):
         start, end = self._clipped(offset, length)
         return filled(end - start, lambda view: self._fill([(start, view)]))
 
-    def readinto_at(self, offset: int, buffer: WriteableBuffer) -> int:
+    def readinto_at(self, offset: int, buffer: Buffer) -> int:
         """Read directly into `buffer` from `offset`; return the byte count, which is short only at end of file."""
         view = memoryview(buffer).cast("B")
         start, end = self._clipped(offset, len(view))
@@ -230,7 +226,7 @@ class DfsFile(io.RawIOBase):
             self._position = bases[whence] + offset
             return self._position
 
-    def readinto(self, buffer: WriteableBuffer) -> int:
+    def readinto(self, buffer: Buffer) -> int:
         """Read into `buffer`; return the byte count, which is short only at end of file."""
         view = memoryview(buffer).cast("B")
         with self._lock:

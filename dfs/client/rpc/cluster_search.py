@@ -10,7 +10,7 @@ import os
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dfs import config as configuration
 from dfs.client.settings import Settings
@@ -18,9 +18,8 @@ from dfs.errors import ConfigError
 from dfs.paths import configured_path
 from dfs.system import presence
 from dfs.system.host import IS_LINUX
-
-if TYPE_CHECKING:
-    from dfs.client.rpc.connections import ClusterAccess
+lazy from dfs.client.rpc import leftovers
+lazy from dfs.client.rpc.connections import ClusterAccess
 
 TIMEOUT_S: Final = 30.0  # default call timeout when there is no cluster.ini
 KEY_FILE_VARIABLE: Final = "DFS_KEY_FILE"
@@ -61,8 +60,6 @@ def find_config(
         return None if settings.masters else system_config()
     if named or environ.get("DFS_CONFIG") or system_config() is None:
         return found
-    from dfs.client.rpc import leftovers  # noqa: PLC0415 - most machines have only one cluster.ini
-
     return leftovers.prefer_installed(found, notify or leftovers.log_notice)
 
 
@@ -101,8 +98,6 @@ def find_access(
     notify: Callable[[str], None] | None = None,
 ) -> tuple[ClusterAccess, float]:
     """Return the access parameters and default timeout of the first cluster in the search order."""
-    from dfs.client.rpc.connections import ClusterAccess  # noqa: PLC0415 - avoids importing the network code
-
     proxy = settings.proxy or ""
     if (key_file := find_key_file(named_key_file, named_config, environ, settings)) is not None:
         return replace(ClusterAccess.from_key_file(key_file), proxy=proxy), TIMEOUT_S

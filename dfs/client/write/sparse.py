@@ -49,7 +49,7 @@ class FileData:
     def __init__(self, file: SourceFile, holes: Sequence[range]) -> None:
         self._file = file
         starts, stops = [0, *(hole.stop for hole in holes)], [*(hole.start for hole in holes), file.size]
-        self._ranges = [data for data in map(range, starts, stops) if data]
+        self._ranges = [data for data in map(range, starts, stops, strict=False) if data]
         self._offsets: list[int] = []  # of each range, in the concatenated data
         self.size = 0
         for data in self._ranges:

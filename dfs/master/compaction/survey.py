@@ -104,7 +104,7 @@ class Survey:
 
     def uses(self, handle: ChunkHandle) -> list[Use]:
         numbers = iter(self._uses.get(handle, ()))
-        return list(map(Use, numbers, numbers, numbers, numbers))
+        return list(map(Use, numbers, numbers, numbers, numbers, strict=False))
 
     def files_of(self, use: Use) -> list[int]:
         """Return the numbers of the files that have an extent, in ascending order."""

@@ -190,7 +190,7 @@ class InlineChunks:
             ]
             for server, some in zip(servers, stored, strict=True)
         )
-        await asyncio.gather(*map(self._reports.correct, servers, changes))
+        await asyncio.gather(*map(self._reports.correct, servers, changes, strict=False))
         on_all = set(handles).intersection(*({chunk.handle for chunk in some} for some in stored))
         moves = tuple(
             InlineMove(handle, servers) for handle in handles if handle in on_all and self._is_on(handle, servers)

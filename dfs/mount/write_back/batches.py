@@ -60,7 +60,7 @@ class Batches:
         contents = (queued.data for queued in batch)
         packs, placed = build_packs(contents, self.pack_size, upload.inline_size_max(replication))
         chunks = tuple(upload.store_small_file(data, name, replication) for data in packs)
-        return replace(request, changes=tuple(map(_change, batch, placed)), chunks=chunks)
+        return replace(request, changes=tuple(map(_change, batch, placed, strict=False)), chunks=chunks)
 
 
 def _inline(request: m.WriteBack, batch: Sequence[Queued]) -> m.WriteBack:

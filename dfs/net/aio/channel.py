@@ -11,7 +11,7 @@ import socket
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, cast
 
 from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError, LimitExceeded, Overloaded, ProtocolError
 from dfs.net.frames import FrameHead, FrameParser, encode_frame
@@ -33,9 +33,7 @@ from dfs.net.sockets import (
 )
 from dfs.rules.addresses import split_address
 from dfs.runtime.clock import Deadline
-
-if TYPE_CHECKING:
-    from dfs.net.security.tls import TlsSession
+lazy from dfs.net.security.tls import TlsSession, server_identity
 
 CALLS_MAX: Final = 1024  # outstanding calls per channel
 WRITE_BUFFER_HIGH: Final = 1024 * 1024  # unsent bytes above which no new request is started (backpressure)
@@ -233,8 +231,6 @@ class FrameConnection(asyncio.Protocol):
         return self._key.acceptor(endpoints, is_encrypted=self._tls is not None)
 
     def _start_tls(self, data: bytes) -> None:
-        from dfs.net.security.tls import TlsSession, server_identity  # noqa: PLC0415 - loads `ssl`
-
         self._tls = TlsSession(server_identity() if self._role is Role.ACCEPTOR else None)
         self._tls_received(self._tls, data)
 

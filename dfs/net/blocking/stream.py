@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, cast
 
 from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError, DiskFailed
 from dfs.net.blocking.pacing import Bandwidth, PacedSocket
@@ -45,9 +45,9 @@ from dfs.system.sockets import (
     timed,
     wait_ready,
 )
-
-if TYPE_CHECKING:
-    from dfs.net.blocking.tls_socket import TlsSocket
+lazy from dfs.net.blocking.proxy import connect_through
+lazy from dfs.net.blocking.tls_socket import TlsSocket, encrypted
+lazy from dfs.net.security.tls import TlsFailed, TlsSession, server_identity
 
 KERNEL_WAIT_MAX_S: Final = 1.0  # the longest single wait in the kernel before the deadline is checked again
 KERNEL_WAIT_MIN_S: Final = 0.001  # a socket timeout of 0 would mean no timeout
@@ -136,8 +136,6 @@ class SocketStream:
     def _connect_through(
         cls, proxy: str, address: str, deadline: Deadline, bandwidth: Bandwidth | None
     ) -> SocketStream:
-        from dfs.net.blocking.proxy import connect_through  # noqa: PLC0415 - most clients have no proxy
-
         sock = connect_through(proxy, address, deadline)
         with contextlib.suppress(OSError):  # the first transfer reports a lost connection
             tune(sock, is_bulk=False)
@@ -172,9 +170,6 @@ class SocketStream:
 
     def start_tls(self, deadline: Deadline, *, is_server: bool) -> str:
         """Run the TLS handshake and encrypt all further data. Return the name of the server's certificate."""
-        from dfs.net.blocking.tls_socket import encrypted  # noqa: PLC0415 - as above
-        from dfs.net.security.tls import TlsFailed, TlsSession, server_identity  # noqa: PLC0415 - loads `ssl`
-
         session = TlsSession(server_identity() if is_server else None)
         try:
             self.send(session.negotiate(b""), deadline)

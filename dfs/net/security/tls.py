@@ -15,6 +15,10 @@ import ssl
 import threading
 from typing import Final
 
+lazy from cryptography import x509
+lazy from cryptography.hazmat.primitives import hashes, serialization
+lazy from cryptography.hazmat.primitives.asymmetric import ec
+
 from dfs.rules.checksum import Buffer
 from dfs.system.syscalls import memfd_create
 
@@ -50,10 +54,6 @@ class ServerIdentity:
     """A new private key with a self-signed certificate, and the TLS context that presents it."""
 
     def __init__(self) -> None:
-        from cryptography import x509  # noqa: PLC0415 - only daemons need this library
-        from cryptography.hazmat.primitives import hashes, serialization  # noqa: PLC0415 - as above
-        from cryptography.hazmat.primitives.asymmetric import ec  # noqa: PLC0415 - as above
-
         key = ec.generate_private_key(ec.SECP256R1())
         name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "dfs")])
         certificate = (

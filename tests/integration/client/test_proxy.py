@@ -73,7 +73,7 @@ def test_a_client_that_has_used_the_proxy_waits_for_its_restart(tmp_path, monkey
             refusals.append(arguments)
             raise
 
-    monkeypatch.setattr("dfs.net.blocking.proxy.connect_through", count_refusal)
+    monkeypatch.setattr("dfs.net.blocking.stream.connect_through", count_refusal)
     with (
         MemoryCluster(tmp_path) as cluster,
         DfsClient(replace(cluster.access(), proxy=f"socks5://127.0.0.1:{port}"), timeout_s=WAIT_S) as client,

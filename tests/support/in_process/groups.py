@@ -41,7 +41,7 @@ class LoopbackGroup:
         self.is_degraded = True
         self.lookups: list[m.LocateGroup] = []
         self.contents = [random.Random(index).randbytes(length) for index, length in enumerate(lengths)]
-        self.members = list(map(store_member, servers, self.contents))
+        self.members = list(map(store_member, servers, self.contents, strict=False))
         self.members += [GroupMember(new_chunk_handle()) for _ in range(self.code.parity_count)]
         for server in servers:
             server.locate_group, server.service.cluster.has_groups = self._locate, True

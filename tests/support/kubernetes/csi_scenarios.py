@@ -164,7 +164,9 @@ def _kill(*components: str) -> None:
     for pid in kubectl.run("pgrep", "--full", f"dfs.csi ({'|'.join(components)}) ").split():
         with contextlib.suppress(ProcessLookupError):
             os.kill(int(pid), signal.SIGKILL)
-    wait_for(lambda: all(map(int.__gt__, restart_counts(), before)), "the killed containers have restarted")
+    wait_for(
+        lambda: all(map(int.__gt__, restart_counts(), before, strict=False)), "the killed containers have restarted"
+    )
 
 
 def _kill_mount_service(_release: Release) -> None:

@@ -11,10 +11,9 @@ import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
-if TYPE_CHECKING:
-    from dfs.client import DfsClient
+lazy from dfs.client import DfsClient
 
 WAIT_S = 180.0
 LENGTH = 30

@@ -12,6 +12,8 @@ from dfs.config import DEFAULT_CONFIG
 def test_rack_option_replaces_the_rack_of_the_section(rack, exit_code, monkeypatch):
     started = []
     monkeypatch.setattr("dfs.cli.cluster.daemons._prepare", lambda _: None)  # it changes the umask
-    monkeypatch.setattr("dfs.chunk.daemon.run", lambda config, name: started.append(config.chunk_server(name).rack))
+    monkeypatch.setattr(
+        "dfs.cli.cluster.daemons.run_chunk_server", lambda config, name: started.append(config.chunk_server(name).rack)
+    )
     result = CliRunner().invoke(cli, ["chunk", "--config", str(DEFAULT_CONFIG), "--name", "c2", "--rack", rack])
     assert (result.exit_code, started) == (exit_code, [] if exit_code else [rack]), result.output

@@ -155,8 +155,8 @@ def test_replication_and_timeout_of_the_settings_reach_the_client(
         core.masters = SimpleNamespace(outage=Outage())
         return core
 
-    monkeypatch.setattr("dfs.client.core.Core", make)
-    monkeypatch.setattr("dfs.client.namespace.NamespaceCalls", lambda core: core)
+    monkeypatch.setattr("dfs.cli.context.Core", make)
+    monkeypatch.setattr("dfs.cli.context.NamespaceCalls", lambda core: core)
     run("config", "config", write_config(tmp_path / "1", "x"))
     run("config", "replication", "2")
     assert run("ls", "/", connected=False).exit_code == 0

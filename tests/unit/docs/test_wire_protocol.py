@@ -108,7 +108,7 @@ def test_golden_frame_decodes_to_its_sample(cls: type[Message]) -> None:
 def extends(new: object, old: object) -> bool:
     """Return whether a decoded msgpack value equals `old`, apart from additional trailing array elements."""
     if isinstance(new, list) and isinstance(old, list):
-        return len(new) >= len(old) and all(map(extends, new, old))
+        return len(new) >= len(old) and all(map(extends, new, old, strict=False))
     return new == old
 
 

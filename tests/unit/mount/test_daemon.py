@@ -132,7 +132,7 @@ def test_fusermount_error_is_reported(tmp_path: Path, monkeypatch: pytest.Monkey
 )
 def test_mount_helper_passes_the_whole_path(monkeypatch: pytest.MonkeyPatch, source: str, path: str) -> None:
     monkeypatch.setattr("sys.argv", ["mount.dfs", source, "folder", "-no", "rw", "-t", "dfs", "-owait"])
-    monkeypatch.setattr("dfs.cli.main.main", sys.exit)
+    monkeypatch.setattr("dfs.cli.mount.main", sys.exit)
     with pytest.raises(SystemExit):
         mount_helper()
     assert sys.argv[1:] == ["mount", "--source", source, "--path", path, "-o", "rw,wait", "--", "folder"]

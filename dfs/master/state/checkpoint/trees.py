@@ -175,7 +175,7 @@ class TreeLoader:
     def _add_entries(self, names: list[str], nodes: Sequence[Node]) -> None:
         for name in names:
             check_name(name)
-        require(all(map(lt, [self.last_names[-1], *names], names)), "directory entries are out of order")
+        require(all(map(lt, [self.last_names[-1], *names], names, strict=False)), "directory entries are out of order")
         self.last_names[-1] = names[-1]
         self.stack[-1].entries.extend(names, nodes)
 

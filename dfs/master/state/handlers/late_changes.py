@@ -29,7 +29,7 @@ def relocated(parts: StateParts, change: m.DeferredChange) -> m.DeferredChange:
             return path
         return found if is_in_place else paths.join(found, paths.basename(path))
 
-    return replace(change, paths=tuple(map(current, change.paths, change.expected)))
+    return replace(change, paths=tuple(map(current, change.paths, change.expected, strict=False)))
 
 
 def is_merged(parts: StateParts, change: m.DeferredChange) -> bool:

@@ -84,7 +84,7 @@ def write_back(parts: StateParts, command: m.WriteBack, execute: Execute | None 
     for chunk in command.chunks:  # held until the end, because a later change may replace an earlier one
         parts.chunks.add(chunk.handle, chunk.length, chunk.crc, chunk.servers, command.replication, 1, chunk.content)
     sessions = command.sessions or [()] * len(contents)
-    for index, step in enumerate(map(_Step, command.changes, contents, sessions), command.start):
+    for index, step in enumerate(map(_Step, command.changes, contents, sessions, strict=False), command.start):
         if index < delegate.count:
             continue
         try:

@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import Iterable
 from itertools import accumulate
-from typing import TYPE_CHECKING
 
 from dfs.errors import SPACE, SPACE_EXHAUSTED, ChunkNotFound, ConnectionFailed, DfsError, NotEnoughServers
 from dfs.net import messages as m
@@ -15,9 +14,7 @@ from tests.support.sim.cluster.contents import Content, cut, joined, size_of
 from tests.support.sim.cluster.disk import WHOLE, block_pieces, report_of
 from tests.support.sim.cluster.network import FromKey
 from tests.support.sim.cluster.servers import SimServer
-
-if TYPE_CHECKING:
-    from tests.support.sim.cluster.cluster import SimCluster
+lazy from tests.support.sim.cluster.cluster import SimCluster
 
 
 class Clients:

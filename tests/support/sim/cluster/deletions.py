@@ -3,7 +3,6 @@
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from types import SimpleNamespace
-from typing import TYPE_CHECKING
 
 from dfs.chunk.heartbeat import DeletionOrders, queue_orders
 from dfs.errors import DfsError
@@ -12,9 +11,7 @@ from dfs.rules.ids import ChunkHandle
 from tests.support.doubles.memory_store import delete_each
 from tests.support.sim.cluster.lockstep import LockstepThread
 from tests.support.sim.cluster.network import call
-
-if TYPE_CHECKING:
-    from tests.support.sim.cluster.servers import SimServer
+lazy from tests.support.sim.cluster.servers import SimServer
 
 VERIFY_TIMEOUT_S = 10.0
 

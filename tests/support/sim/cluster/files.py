@@ -11,7 +11,6 @@ record; tests/sim/test_tail_seeds.py covers concurrent appenders and retries.
 import itertools
 from collections import defaultdict
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 from dfs.master.state import commands as c
 from dfs.master.state.content.extents import HOLE
@@ -27,11 +26,9 @@ from dfs.rules.ids import ChunkHandle, ServerId, id_text
 from tests.support.sim.cluster.contents import Content, Piece, cut, joined, size_of, zeros
 from tests.support.sim.cluster.file_model import FileModel, snapshot_path, trash_path
 from tests.support.sim.cluster.versions import VersionCheck, is_waiting
-
-if TYPE_CHECKING:
-    from tests.support.sim.cluster.cluster import SimCluster
-    from tests.support.sim.cluster.log import Replication
-    from tests.support.sim.cluster.oracle import Oracle
+lazy from tests.support.sim.cluster.cluster import SimCluster
+lazy from tests.support.sim.cluster.log import Replication
+lazy from tests.support.sim.cluster.oracle import Oracle
 
 FILE_COMMANDS = (m.Mutation, c.BeginTail, c.ReopenTail, c.CommitTail, c.ExpireVersions, RelocateExtents)
 

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dfs.errors import DfsError, NoQuorum, NotLeader, OutcomeUnknown
 from dfs.master.raft_state import MasterState
@@ -21,10 +21,8 @@ from dfs.raft.replicated_log import CheckpointFile, ChecksumStatus, LogStatus, W
 from dfs.raft.storage.checkpoint import CheckpointHead, write_checkpoint
 from dfs.rules.checksum import crc32c
 from tests.support.sim.cluster.metadata import Image, Lineage
-
-if TYPE_CHECKING:
-    from tests.support.sim.cluster.cluster import SimCluster
-    from tests.support.sim.cluster.masters import SimMaster
+lazy from tests.support.sim.cluster.cluster import SimCluster
+lazy from tests.support.sim.cluster.masters import SimMaster
 
 QUORUM = 2
 MEETING_S = 0.3  # from the start of a master until it has met the others

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from functools import partial
 from random import Random
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -26,9 +26,7 @@ from dfs.runtime.clock import Deadline
 from tests.support.in_process.masters import serve
 from tests.support.sim.cluster.log import Replication, SimLog
 from tests.support.sim.cluster.network import FromKey, Node, SimConnections
-
-if TYPE_CHECKING:
-    from tests.support.sim.cluster.cluster import SimCluster
+lazy from tests.support.sim.cluster.cluster import SimCluster
 
 FORK_S = 0.05  # for a child process to make a plan
 

@@ -3,16 +3,14 @@
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Coroutine
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError
 from dfs.master.connections import Connections
 from dfs.net import messages as m
 from dfs.runtime.clock import Deadline
 from tests.support.doubles.virtual_loop import Machine
-
-if TYPE_CHECKING:
-    from tests.support.sim.cluster.cluster import SimCluster
+lazy from tests.support.sim.cluster.cluster import SimCluster
 
 LATENCY_S = 0.002  # in each direction
 

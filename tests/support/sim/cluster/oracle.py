@@ -19,7 +19,6 @@ import contextlib
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING
 
 from dfs.master.state import commands as c
 from dfs.master.state.parts import StateParts
@@ -30,11 +29,9 @@ from tests.support.sim.cluster.files import Files
 from tests.support.sim.cluster.metadata import LOST_BACKUP, Claim, Image
 from tests.support.sim.cluster.protection import Protection, factor_of, members_of
 from tests.support.sim.cluster.servers import SimServer
-
-if TYPE_CHECKING:
-    from tests.support.sim.cluster.cluster import SimCluster
-    from tests.support.sim.cluster.log import Replication
-    from tests.support.sim.cluster.masters import SimMaster
+lazy from tests.support.sim.cluster.cluster import SimCluster
+lazy from tests.support.sim.cluster.log import Replication
+lazy from tests.support.sim.cluster.masters import SimMaster
 
 type Copies = Callable[[ChunkHandle], list[Copy]]
 VERIFIED_S = 6.0  # how long before its order the verification for a tail may have taken place

@@ -11,7 +11,7 @@ import dataclasses
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from itertools import combinations
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -27,10 +27,8 @@ from dfs.net import messages as m
 from dfs.rules.ids import ChunkHandle, ServerId
 from tests.support.sim.cluster.domains import expected_domains
 from tests.support.sim.cluster.servers import SimServer
-
-if TYPE_CHECKING:
-    from tests.support.sim.cluster.cluster import SimCluster
-    from tests.support.sim.cluster.oracle import Oracle
+lazy from tests.support.sim.cluster.cluster import SimCluster
+lazy from tests.support.sim.cluster.oracle import Oracle
 
 type Holders = Callable[[ChunkHandle], list[SimServer]]
 
@@ -290,5 +288,5 @@ class Protection:
         for index, field in enumerate(("server_losses", "rack_losses")):
             actual = sorted(min(it[index] for it in members) for members in groups if members)
             reported = sorted(getattr(row, field) for row in status.groups for _ in range(row.count))
-            if len(reported) != len(actual) or any(map(int.__gt__, reported, actual)):
+            if len(reported) != len(actual) or any(map(int.__gt__, reported, actual, strict=False)):
                 self._oracle.report(f"the status has {field} {reported}, but the disks have {actual}")

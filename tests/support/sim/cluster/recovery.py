@@ -8,7 +8,7 @@ import contextlib
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dfs.admin.local import backup_restore
 from dfs.admin.recovery.copies import CopyKind, MetadataCopy
@@ -26,9 +26,7 @@ from tests.support.sim.cluster.log import Replication
 from tests.support.sim.cluster.masters import SimMaster
 from tests.support.sim.cluster.metadata import LOST_BACKUP, Claim, Image
 from tests.support.sim.cluster.servers import SimServer
-
-if TYPE_CHECKING:
-    from tests.support.sim.cluster.cluster import SimCluster
+lazy from tests.support.sim.cluster.cluster import SimCluster
 
 DOWNTIME_S = 1.0  # while the masters are stopped for a restore
 RETRY_S = 0.1

@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dfs.errors import ChunkCorrupt, ChunkExists, ChunkNotFound, DfsError, DiskFull, NoQuorum, StaleReplica
 from dfs.net import messages as m
@@ -25,9 +25,7 @@ from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.deletions import SimDeletions
 from tests.support.sim.cluster.disk import BLOCKS, WHOLE, Copy, Disk, Tail, report_of
 from tests.support.sim.cluster.network import Node, call
-
-if TYPE_CHECKING:
-    from tests.support.sim.cluster.cluster import SimCluster
+lazy from tests.support.sim.cluster.cluster import SimCluster
 
 CAPACITY = 64 * MIB
 RESERVE = 8 * MIB

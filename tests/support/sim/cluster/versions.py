@@ -6,7 +6,6 @@ name at a time, and from then on accepts only the changes that a request or the 
 
 from collections import defaultdict
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -20,10 +19,8 @@ from dfs.net.stamps import NULL_ID, UNLOCKED, LockMode, VersionLock, stamp_of, s
 from tests.support.sim.cluster.contents import Content, cut, size_of
 from tests.support.sim.cluster.file_model import snapshot_path, trash_path
 from tests.support.sim.cluster.version_model import DAY_MS, Version
-
-if TYPE_CHECKING:
-    from tests.support.sim.cluster.cluster import SimCluster
-    from tests.support.sim.cluster.log import Replication
+lazy from tests.support.sim.cluster.cluster import SimCluster
+lazy from tests.support.sim.cluster.log import Replication
 
 SCAN_MS = 5_000  # how long before its commit the leader may have found a version due
 

@@ -1,6 +1,8 @@
 """The stored format of parity: the formula, the description, and the check of the library."""
 
 import random
+import re
+import subprocess
 import sys
 from itertools import combinations, product
 
@@ -81,10 +83,15 @@ def test_largest_description_fits_its_limit() -> None:
     assert len(Description(Code(8, 3), 0, (member,) * 8).encode()) <= DESCRIPTION_SIZE_MAX
 
 
-def test_missing_library_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "pyeclib.ec_iface", None)
-    with pytest.raises(errors.Unsupported, match="install the pyeclib wheel"):
-        Codec(Code(4, 2))
+def test_missing_library_is_named() -> None:
+    program = """
+import sys
+sys.modules["pyeclib"] = None
+from dfs.chunk.erasure.codec import Code, Codec
+Codec(Code(4, 2))
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+    assert re.match(r"dfs.errors.Unsupported: .*install the pyeclib wheel", done.stderr.splitlines()[-1])
 
 
 def test_library_with_another_matrix_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
