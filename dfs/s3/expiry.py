@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from itertools import islice
+from itertools import batched
 from typing import Final
 
 import msgspec
@@ -251,8 +251,7 @@ class Expiry:
                 page = tree.list_versions(prefix, after=cursor, limit=PAGE_SIZE, hidden=UPLOADS)
                 current = [(it.key, it.status) for it in page.versions if it.is_latest and not it.stamp.is_marker]
                 self._delete_objects(client, bucket, current)
-                expired = scan.expired(page)
-                while batch := list(islice(expired, PAGE_SIZE)):
+                for batch in batched(scan.expired(page), PAGE_SIZE):
                     self._delete_versions(client, bucket, batch)
                 if not page.has_more:
                     break

@@ -6,7 +6,6 @@ its directory, and a read-only directory cannot be filled.
 
 import stat
 from collections.abc import Callable, Collection, Iterator, Mapping
-from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from dfs.net.attributes import CAPABILITY
@@ -78,7 +77,7 @@ class Update(NamedTuple):
     changes: NewAttributes
     is_directory: bool
     link_count: int = 1  # of a regular file in the target: the number of names that the update would affect
-    xattrs: XattrChanges = MappingProxyType({})  # to apply after `changes`
+    xattrs: XattrChanges = frozendict()  # to apply after `changes`
     old_xattrs: Xattrs = ()
 
 

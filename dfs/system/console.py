@@ -28,7 +28,7 @@ def open_standard_streams() -> None:
 
 
 def restart_in_utf8_mode() -> None:
-    """Re-execute the interpreter with `-X utf8` unless it already decodes names as UTF-8.
+    """Re-execute the interpreter with `-X utf8` if PYTHONUTF8=0 has made it decode names in another encoding.
 
     Cluster names are UTF-8. In this mode arguments, local names and output keep their bytes under any locale. Python
     fixes the encoding at startup, and an option, unlike PYTHONUTF8, does not leak into the command of `dfs lock`.

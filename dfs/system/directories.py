@@ -15,7 +15,7 @@ import sys
 from collections.abc import Callable
 from itertools import repeat
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 lazy import ctypes
 
 from dfs.system.descriptors import remove
@@ -127,20 +127,16 @@ def remove_if_present(path: Path) -> None:
 def remove_tree(root: Path) -> None:
     """Remove a directory tree, including the read-only entries that Windows refuses to remove."""
 
-    def retry(function: Callable[..., object], path: str, raised: Any) -> None:
+    def retry(function: Callable[..., object], path: str, raised: BaseException) -> None:
         if sys.platform == "win32" and function is os.unlink:
             remove(path)
         elif sys.platform == "win32" and function is os.rmdir:
             os.chmod(path, stat.S_IWRITE)
             os.rmdir(path)
         else:
-            raise raised if isinstance(raised, BaseException) else raised[1]
+            raise raised
 
-    top = extended(root, length_max=0)  # the entries below it may have long paths
-    if sys.version_info >= (3, 12):
-        shutil.rmtree(top, onexc=retry)
-    else:
-        shutil.rmtree(top, onerror=retry)
+    shutil.rmtree(extended(root, length_max=0), onexc=retry)  # the entries below it may have long paths
 
 
 class BatchedStat:

@@ -10,7 +10,6 @@ import socket
 from collections.abc import Collection, Iterator, Mapping
 from functools import cache
 from itertools import cycle, islice
-from types import MappingProxyType
 from typing import Final
 
 from dfs.errors import DfsError
@@ -106,7 +105,7 @@ def cluster_ini(
     chunk_servers: int,
     disks: int,
     settings: Mapping[str, str],
-    hosts: Mapping[str, str] = MappingProxyType({}),
+    hosts: Mapping[str, str] = frozendict(),
     *,
     has_metrics: bool = False,
 ) -> str:

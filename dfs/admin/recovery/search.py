@@ -139,8 +139,8 @@ def _ask(master: MasterConfig, key: ClusterKey) -> MasterCondition:
             cluster = _cluster_status(channel) if role == "leader" else None
     except DfsError as error:
         is_running = bool(role) or isinstance(error, AuthenticationFailed)
-        found = Presence.RUNNING if is_running else Presence.SILENT
-        return MasterCondition(master, is_local, found, role, problem=error.message)
+        seen = Presence.RUNNING if is_running else Presence.SILENT
+        return MasterCondition(master, is_local, seen, role, problem=error.message)
     copy = MetadataCopy(CopyKind.RUNNING, reply.summary, master=master)
     found = MasterCondition(master, is_local, Presence.RUNNING, role, copy, is_excluded=bool(status.excluded))
     if cluster is None:

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 from functools import partial
-from itertools import islice, takewhile
+from itertools import batched, takewhile
 from typing import Final
 
 from dfs import paths
@@ -37,8 +37,8 @@ class Removal:
         contents = (it for name in self._names(path) for it in name if not it.is_marker and not it.is_latest)
         markers = (it for name in self._names(path) for it in takewhile(lambda one: one.is_marker, name))
         for versions in contents, markers:
-            while batch := list(islice(versions, BATCH_MAX)):
-                self._delete(batch, 0, only_old=True)
+            for batch in batched(versions, BATCH_MAX):
+                self._delete(list(batch), 0, only_old=True)
         core = core_of(self._client)
         if core.has_feature_level(LEVEL_TIMELINES) and not paths.split_snapshot(path):
             for top in [path] if root_of(self._client, path) else roots_below(self._client, path):

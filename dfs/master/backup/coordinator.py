@@ -10,7 +10,7 @@ A damaged or missing copy is healed by taking a new backup, which needs no secon
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from itertools import islice
+from itertools import batched, islice
 from typing import Final
 
 from dfs.errors import Conflict, DfsError, DiskFailed, NotEnoughServers, NotFound, Overloaded, Unsupported
@@ -407,9 +407,8 @@ class BackupCoordinator:
             return
         if (earlier := self._pins.earlier()) is not None or any(table.pins()):
             chunks, until_ms = self._state.parts.chunks, self._now_ms() - round(1000 * self._config.garbage_grace_s)
-            handles = iter(chunks.garbage_handles())
             usage.staying, usage.measured_ms = _staying(self._servers()), self._state.clock_ms
-            while batch := list(islice(handles, SLICE_SIZE)):
+            for batch in batched(chunks.garbage_handles(), SLICE_SIZE):
                 usage.add(filter(None, map(chunks.garbage_of, batch)), table, earlier, until_ms)
                 await asyncio.sleep(0)
         now_s = self._clock.monotonic()

@@ -10,6 +10,7 @@ import contextlib
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
+from itertools import batched
 from typing import Final
 
 from dfs.errors import Overloaded
@@ -106,8 +107,8 @@ def allocation_times(state: MasterState) -> Iterator[int]:
 
 
 def _latest(handles: list[ChunkHandle]) -> Iterator[int]:
-    for start in range(0, len(handles), SLICE_SIZE):
-        yield max(map(allocated_ms, handles[start : start + SLICE_SIZE]))
+    for batch in batched(handles, SLICE_SIZE):
+        yield max(map(allocated_ms, batch))
 
 
 @dataclass(slots=True)

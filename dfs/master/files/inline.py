@@ -12,7 +12,7 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
-from itertools import islice
+from itertools import batched, islice
 from typing import Final
 
 from msgspec.structs import replace
@@ -158,9 +158,9 @@ class InlineChunks:
         stays inline. Raise `NotEnoughServers`, or the errors of `Leadership.propose`.
         """
         failed = set() if failed is None else failed
-        waiting, count = iter(handles), 0
+        count = 0
         async with self._lock:
-            while batch := list(islice(waiting, MOVE_BATCH)):
+            for batch in batched(handles, MOVE_BATCH):
                 for goal, group in self._by_goal(batch).items():
                     count += await self._move_group(goal, group, failed)
         return count

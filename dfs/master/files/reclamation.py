@@ -13,7 +13,7 @@ import asyncio
 import math
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from itertools import islice
+from itertools import batched, islice
 from typing import Final
 
 from dfs import errors
@@ -206,8 +206,7 @@ class SpaceReclaimer:
 
     async def _expire(self, key_id: bytes, accounts: Sequence[bytes], wanted_size: int) -> None:
         entries = oldest_entries(self._state.parts, accounts, wanted_size).entries
-        pending = iter(sorted(entries))
-        while ids := tuple(islice(pending, STEP_MAX)):
+        for ids in batched(sorted(entries), STEP_MAX):
             size = saturated(sum(entries[trash_id].node.size for trash_id in ids))
             await self._leadership.propose_or_raise(ExpireKeyTrash(key_id, ids, size))
             fields = {"entries": len(ids), "size": size, "last_id": ids[-1], "last_path": entries[ids[-1]].path}

@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import batched
 
 from dfs.config import DATA_DIRS_MAX
 from dfs.errors import ConfigError, DfsError, InvalidArgument
@@ -548,8 +549,7 @@ class Reports:
         await self._leadership.barrier(deadline)  # only an up-to-date state may classify a chunk as an orphan
         changes: list[ReplicaChange] = []
         session.tally.begin(message.page)
-        for start in range(0, len(message.replicas), CLASSIFIED_PER_SLICE):
-            part = message.replicas[start : start + CLASSIFIED_PER_SLICE]
+        for part in batched(message.replicas, CLASSIFIED_PER_SLICE):
             changes += self._additions(message.server_id, session, part, message.page)
             await asyncio.sleep(0)
         await self.correct(message.server_id, changes)

@@ -1,7 +1,7 @@
 """The leader's table of the chunks that servers hold but that were not committed. Pure."""
 
 from collections.abc import Callable, Iterator
-from itertools import islice
+from itertools import batched
 
 from dfs.rules.ids import ChunkHandle, ServerId
 
@@ -63,11 +63,9 @@ class Unclaimed:
         self._found.clear()
         self.is_partial = False
 
-    def slices(self, size: int) -> Iterator[list[ChunkHandle]]:
+    def slices(self, size: int) -> Iterator[tuple[ChunkHandle, ...]]:
         """Yield the current handles in batches. The collection may be modified between batches."""
-        handles = iter(list(self._found))
-        while piece := list(islice(handles, size)):
-            yield piece
+        yield from batched(list(self._found), size)
 
     def space(self, is_claimed: Callable[[ChunkHandle], bool]) -> tuple[int, int]:
         """Return the number of uncommitted chunks that servers hold, and the total size of their replicas."""

@@ -7,6 +7,7 @@ import errno
 import threading
 import time
 from collections.abc import Callable
+from itertools import batched
 from operator import attrgetter
 from typing import Final
 
@@ -77,8 +78,8 @@ class Evictor:
     def _prune(self, victims: list[Node]) -> bool:
         """Make the kernel drop those nodes that are unused. Return False if it does not support that."""
         try:
-            for start in range(0, len(victims), PRUNED_MAX):
-                self._notify(k.prune([node.id for node in victims[start : start + PRUNED_MAX]]))
+            for batch in batched(victims, PRUNED_MAX):
+                self._notify(k.prune([node.id for node in batch]))
         except OSError as error:
             if error.errno != errno.EINVAL:
                 raise

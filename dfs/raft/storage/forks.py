@@ -20,7 +20,7 @@ def fork_child(work: Callable[[], object], *, keep: int = 2) -> int:
     The child closes all descriptors above 2 except `keep`, since an open listening socket would keep the port bound
     after the master is killed. `work` must not use the event loop or log: other threads may hold locks at the fork.
     """
-    with warnings.catch_warnings():  # Python 3.12+ warns about fork with threads; the child uses none of them
+    with warnings.catch_warnings():  # Python warns about fork with threads; the child uses none of them
         warnings.simplefilter("ignore", DeprecationWarning)
         child = os.fork()
     if child:

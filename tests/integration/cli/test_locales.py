@@ -32,7 +32,7 @@ def compiled_locale(directory: Path, charset: str) -> Environment:
         subprocess.run([localedef, "-i", source, "-f", charset, directory / "test"], capture_output=True, check=False)
     if not (directory / "test" / "LC_CTYPE").exists():
         pytest.skip("needs localedef and the locale sources")
-    return {"LOCPATH": str(directory), "LC_ALL": "test"}
+    return {"LOCPATH": str(directory), "LC_ALL": "test", "PYTHONUTF8": "0"}
 
 
 @pytest.fixture(scope="module", params=["ASCII", "ISO-8859-1", "EUC-JP"])

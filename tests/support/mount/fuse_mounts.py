@@ -28,17 +28,6 @@ TIMEOUT_S = 60.0  # for one subprocess
 GUARD_S = 900.0  # watchdog timeout for all of them; a module can take several minutes on a busy machine
 
 
-class _WhileNothingIsMounted:
-    def __bool__(self) -> bool:
-        return not mounts()
-
-
-# A subprocess whose working directory is on a mount immediately needs the masters, which run in this process.
-# Before Python 3.11.4, vfork blocks all threads until the subprocess has started, which would deadlock. At other times
-# it stays in use, because a fork of a large worker costs more than most commands.
-subprocess._USE_VFORK = _WhileNothingIsMounted()  # type: ignore[attr-defined]
-
-
 def why_not_mountable() -> str:
     """Return why FUSE mounts are unavailable here, or "" if they are available."""
     if not DEVICE.exists():

@@ -87,7 +87,7 @@ def never(*_: object) -> NoReturn:
 def in_child(work: Callable[[], object]) -> str:
     """Run `work` in a forked child and return its error."""
     reader, writer = os.pipe()
-    with warnings.catch_warnings():  # Python 3.12+ warns about fork with threads; the child uses none
+    with warnings.catch_warnings():  # Python warns about fork with threads; the child uses none
         warnings.simplefilter("ignore", DeprecationWarning)
         child = os.fork()
     if not child:

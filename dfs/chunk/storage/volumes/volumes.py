@@ -17,6 +17,7 @@ from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import batched
 from pathlib import Path
 from typing import NamedTuple
 
@@ -356,8 +357,8 @@ class VolumeSet:
 
     def delete_all(self, handles: Sequence[ChunkHandle], now_ms: int) -> None:
         """Delete many replicas, with one fsync per DELETIONS_MAX tombstones."""
-        for start in range(0, len(handles), DELETIONS_MAX):
-            writes = tuple(_Write(handle, now_ms) for handle in handles[start : start + DELETIONS_MAX])
+        for batch in batched(handles, DELETIONS_MAX):
+            writes = tuple(_Write(handle, now_ms) for handle in batch)
             self._group_commit.submit(writes, HEADER_SIZE * len(writes))
 
     def _check_usable(self) -> None:
@@ -750,8 +751,7 @@ def _header_at(handle: ChunkHandle, location: RecordLocation) -> RecordHeader:
 
 
 def _write_all(fd: int, buffers: Sequence[Buffer], offset: int) -> None:
-    for first in range(0, len(buffers), BUFFERS_MAX):
-        part = buffers[first : first + BUFFERS_MAX]
+    for part in batched(buffers, BUFFERS_MAX):
         size = sum(map(len, part))
         written = os.pwritev(fd, part, offset)
         if written < size:

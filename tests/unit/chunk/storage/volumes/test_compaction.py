@@ -173,7 +173,7 @@ def test_compaction_does_not_start_without_space_to_finish(tmp_path: Path, monke
 
 
 def test_stat_error_is_not_treated_as_a_missing_volume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """`Path.exists` returns False on any error in Python 3.14 and later."""
+    """`Path.exists` returns False on any error."""
     monkeypatch.setattr(Path, "exists", os.path.exists)
     with small_volumes(tmp_path / "a") as store:
         handles = fill(store)
