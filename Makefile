@@ -1,8 +1,10 @@
-# Common targets. They need only Python 3.11 or newer (with venv), git and make.
+# Common targets. They need only Python 3.15 or newer (with venv), git and make.
 
-PYTHON ?= $(shell for p in python3 python3.14 python3.13 python3.12 python3.11; do \
-	$$p -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && { echo $$p; break; }; done)
+# Prints the real path of a Python that is new enough. Tests run it as other users, who may be unable to follow a link.
+IS_SUPPORTED := -c 'import os, sys; sys.version_info >= (3, 15) or sys.exit(1); print(os.path.realpath(sys.executable))'
+PYTHON ?= $(shell python3 $(IS_SUPPORTED) 2>/dev/null || python3.15 $(IS_SUPPORTED) 2>/dev/null)
 VENV := .venv
+FUZZ_VENV := .venv-fuzz
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip --quiet --disable-pip-version-check --no-input
 # Dependency versions that are known to pass. `make newest` tries newer ones and updates the file.
@@ -67,7 +69,7 @@ programs: $(VENV)/.pip ## install MinIO, mc, s5cmd, Helm, actionlint, promtool a
 		dpkg-deb --fsys-tarfile prom*.deb | tar -x --strip-components=2 ./usr/bin/promtool && rm prom*.deb ) || \
 		echo 'apt-get cannot download promtool: skipping it'
 	@if ! command -v npm >/dev/null; then echo 'npm is not installed: skipping the AWS SDK for JavaScript'; else \
-		cp tests/support/s3_clients/package*.json $(VENV) && npm ci --loglevel=error --no-audit --no-fund --ignore-scripts --prefix $(VENV); fi
+		cp tests/support/s3_clients/package*.json $(VENV) && npm ci --engine-strict --loglevel=error --no-audit --no-fund --ignore-scripts --prefix $(VENV); fi
 
 docs: $(VENV)/.dev ## regenerate the command, library and wire protocol references
 	@for page in cli library wire_protocol; do $(BIN)/python tests/unit/docs/test_$${page}.py || exit 1; done
@@ -79,7 +81,7 @@ newest: ## try the newest dependency versions in .venv-newest, and pin them if a
 	@rm -r .venv-newest
 
 clean: ## remove the virtual environment and all caches
-	@rm -rf $(VENV) .venv-newest .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
+	@rm -rf $(VENV) $(FUZZ_VENV) .venv-newest .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	@find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 ##@ Further tests
@@ -127,9 +129,13 @@ chaos: $(VENV)/.run ## inject faults into real clusters for MINUTES=4, starting 
 swarm: $(VENV)/.dev ## test random combinations of interfaces, features and faults for MINUTES=10; SEED=7 starts at that seed
 	@$(BIN)/python -m tests.support.swarm $(if $(SEED),--seed $(SEED)) --minutes $(or $(MINUTES),10) $(ARGS)
 
-fuzz: $(VENV)/.run ## run coverage-guided fuzzing on every parser for SECONDS=60 each, or only TARGET=frames
-	@$(INSTALL) -e '.[fuzz]'
-	@$(BIN)/python -m tests.support.fuzz.run $(or $(TARGET),all) $(or $(SECONDS),60)
+# atheris has no build for Python 3.15, so this runs a copy of the source without the features that 3.14 lacks.
+fuzz: ## with python3.14, run coverage-guided fuzzing on every parser for SECONDS=60 each, or only TARGET=frames
+	@python3.14 -m venv --clear $(FUZZ_VENV)
+	@$(FUZZ_VENV)/bin/pip install --quiet --constraint $(LOCK) --ignore-requires-python . atheris
+	@mkdir $(FUZZ_VENV)/source && cp -r dfs tests $(FUZZ_VENV)/source
+	@find $(FUZZ_VENV)/source -name '*.py' -exec sed -i 's/^lazy //; s/frozendict()/{}/; s/version_info < (3, 15)/version_info < (3, 14)/' {} +
+	@PYTHONPATH=$(FUZZ_VENV)/source $(FUZZ_VENV)/bin/python -P -m tests.support.fuzz.run $(or $(TARGET),all) $(or $(SECONDS),60)
 
 report: $(VENV)/.run ## regenerate docs/reference/reliability.md: chaos for MINUTES=10, N=1000 Raft seeds, HISTORIES=3000
 	@mkdir -p build && rm -f build/verdicts.jsonl
@@ -169,10 +175,12 @@ release-registry: ## publish the images and the chart in dist to REGISTRY
 release-github: ## publish dist/python as the GitHub release of TAG
 	@.ci/release github
 
-$(VENV)/.pip:
-	@test -n '$(PYTHON)' || { echo 'Python 3.11 or newer is required; install it, or specify one: make PYTHON=/path/to/python3.12'; exit 1; }
-	@$(BIN)/python -m pip --version >/dev/null 2>&1 || { echo 'creating $(VENV)'; $(PYTHON) -m venv --clear $(VENV); } \
-		|| { echo 'cannot create a virtual environment; on Debian: apt install python3-venv'; exit 1; }
+$(VENV)/.pip: .python-version
+	@'$(PYTHON)' $(IS_SUPPORTED) >/dev/null 2>&1 || \
+		{ echo 'Python 3.15 or newer is required; install it as README.md describes, or run: make PYTHON=/path/to/python3.15'; exit 1; }
+	@{ $(BIN)/python $(IS_SUPPORTED) && $(BIN)/python -m pip --version; } >/dev/null 2>&1 \
+		|| { echo 'creating $(VENV)'; '$(PYTHON)' -m venv --clear $(VENV); } \
+		|| { echo 'cannot create a virtual environment; on Debian: apt install python3.15-venv'; exit 1; }
 	@touch $@
 
 $(VENV)/.run: pyproject.toml $(wildcard $(LOCK)) $(VENV)/.pip
@@ -183,8 +191,7 @@ $(VENV)/.run: pyproject.toml $(wildcard $(LOCK)) $(VENV)/.pip
 
 $(VENV)/.dev: $(VENV)/.run
 	@echo 'installing the test and lint tools into $(VENV)'
-	@$(INSTALL) -e '.[dev]' || { echo 'installation failed; if a tool does not support this Python version yet, use an older one:' \
-		'make clean, then make test PYTHON=/path/to/python3.14'; exit 1; }
+	@$(INSTALL) -e '.[dev]'
 	@touch $@
 
 # Debian 12 has only version 1 of Docker Compose, which refuses current files.

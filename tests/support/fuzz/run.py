@@ -23,7 +23,7 @@ def main() -> int:
     failed = []
     for target in targets:
         _print(f"--- {target}")
-        command = [sys.executable, "-m", "tests.support.fuzz.run", target, seconds]
+        command = [sys.executable, "-P", "-m", "tests.support.fuzz.run", target, seconds]
         if subprocess.run(command, check=False).returncode:
             failed.append(target)
     _print(f"failed: {', '.join(failed)}" if failed else f"{len(targets)} parsers, {seconds} s each: no failures")
