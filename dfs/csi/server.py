@@ -75,7 +75,7 @@ def start_server(name: str, socket_path: Path, services: Mapping[str, Methods]) 
     return server
 
 
-def _handler(method: str, answer: Callable[[Any], Fields | None]) -> grpc.RpcMethodHandler[Any, Any]:
+def _handler(method: str, answer: Callable[[Any], Fields | None]) -> "grpc.RpcMethodHandler[Any, Any]":  # noqa: UP037 - generic only in the stubs
     request_class, response_class = spec.classes_of(method)
 
     def handle(request: Any, context: grpc.ServicerContext) -> Any:

@@ -1,5 +1,6 @@
 """The client API for erasure policies."""
 
+import builtins
 import contextlib
 from collections.abc import Iterator
 
@@ -38,7 +39,7 @@ class Erasure(Caller):
         with _explain_unsupported():
             self._change(lambda call: m.UnsetErasure(call, path), m.Done)
 
-    def list(self, path: str = "/") -> list[m.ErasurePolicy]:
+    def list(self, path: str = "/") -> builtins.list[m.ErasurePolicy]:
         """Return the policies at and below a path, and the one that it inherits, sorted by path."""
         with _explain_unsupported():
             return [*self._ask(m.ListErasure(paths.normalise(path)), m.ListErasureReply).policies]

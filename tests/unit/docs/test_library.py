@@ -1,5 +1,6 @@
 """docs/reference/library.md matches the docstrings. `make docs` regenerates it."""
 
+import annotationlib
 import ast
 import importlib
 import inspect
@@ -89,7 +90,7 @@ def without_obvious_type(parameter: inspect.Parameter) -> inspect.Parameter:
 
 def signature(name: str, call: object) -> str:
     assert callable(call)
-    found = inspect.signature(call)
+    found = inspect.signature(call, annotation_format=annotationlib.Format.STRING)
     own = [without_obvious_type(item) for item in found.parameters.values() if item.name != "self"]
     shown = re.sub(r"(: |-> )'([^']*)'", r"\1\2", f"{name}{found.replace(parameters=own)}").replace(
         "m.", ""
