@@ -7,7 +7,6 @@ whose handoffs and copies would cost as much as the network transfer.
 This is a fast path. Late or invalid replies fall back to `ReplicaReader.read`.
 """
 
-import io
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -235,7 +234,10 @@ class ReadAhead:
 
 def filled(length: int, fill: Callable[[memoryview], None]) -> bytes:
     """Return `length` bytes written by `fill`, without copying them."""
-    memory = io.BytesIO(bytes(length))
-    with memory.getbuffer() as view:
+    memory = bytearray(length)
+    with memoryview(memory) as view:
         fill(view)
-    return memory.getvalue()
+    try:
+        return memory.take_bytes()
+    except BufferError:  # the traceback of an attempt that failed still has a view
+        return bytes(memory)
