@@ -25,6 +25,7 @@ SUBRESOURCES: Final = frozenset(
         *("metadataTable", "notification", "object-lock", "ownershipControls", "partNumber", "policy", "policyStatus"),
         *("publicAccessBlock", "renameObject", "replication", "requestPayment", "restore", "retention", "select"),
         *("session", "tagging", "torrent", "uploadId", "uploads", "versionId", "versioning", "versions", "website"),
+        *("default-storage-class", "part"),
     }
 )
 _NUMBER: Final = re.compile(r"[0-9]{1,18}")
