@@ -443,7 +443,7 @@ def test_miscapitalized_or_misspelt_key_is_an_error(typed: str) -> None:
 def test_the_search_ends_in_a_directory_that_does_not_respond(tmp_path, monkeypatch):
     has_returned = threading.Event()
     monkeypatch.setattr("dfs.config.SEARCH_TIMEOUT_S", 0.01)
-    monkeypatch.setattr(Path, "is_file", lambda _path: has_returned.wait(60))
+    monkeypatch.setattr("dfs.system.presence.is_file", lambda _path: has_returned.wait(60))
     with pytest.raises(ConfigError, match="does not respond"):
         find_config(None, {}, tmp_path)
     has_returned.set()

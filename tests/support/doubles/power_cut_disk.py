@@ -52,9 +52,9 @@ class Disk:
 
         return called
 
-    def open(self, path: Path, flags: int, mode: int = 0o777) -> int:
+    def open(self, path: Path, flags: int, mode: int = 0o777, **options: Any) -> int:
         is_new = flags & os.O_CREAT and not os.path.lexists(path)
-        fd = self._open(path, flags, mode)
+        fd = self._open(path, flags, mode, **options)
         if is_new:
             self._files[os.fstat(fd).st_ino] = next(self._numbers)
         return fd

@@ -3,8 +3,9 @@
 A chunk that loses its last reference is tracked as garbage until every server has confirmed deleting its replica.
 A member of an erasure group stays in the map until the group is dissolved, because the other members need it.
 
-The map is designed for millions of chunks. Python's garbage collector tracks none of the records, a chunk takes 150
-bytes including its key and dict slot, and the map is sharded so that neither a resize nor a scan causes a long pause.
+The map is designed for millions of chunks. A chunk takes 150 bytes including its key and dict slot, and the map is
+sharded so that neither a resize nor a scan causes a long pause. Python's garbage collector tracks none of the records,
+and skips the shards, which exist when the master freezes its objects at startup.
 
 Unlike GFS (SOSP 2003, section 2.6.1), replica locations are part of the replicated state.
 """

@@ -173,8 +173,6 @@ def test_compaction_does_not_start_without_space_to_finish(tmp_path: Path, monke
 
 
 def test_stat_error_is_not_treated_as_a_missing_volume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """`Path.exists` returns False on any error."""
-    monkeypatch.setattr(Path, "exists", os.path.exists)
     with small_volumes(tmp_path / "a") as store:
         handles = fill(store)
         first = volumes_of(tmp_path / "a")[0]
@@ -189,6 +187,7 @@ def test_stat_error_is_not_treated_as_a_missing_volume(tmp_path: Path, monkeypat
 
         with monkeypatch.context() as patch:
             patch.setattr(os, "stat", unreadable)
+            patch.setattr(os, "lstat", unreadable)
             store.compactor.run_once()
         assert first.exists()
         assert store.changes.corrupt_count == 0

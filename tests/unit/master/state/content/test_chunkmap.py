@@ -96,13 +96,22 @@ def test_empty_handle_is_treated_as_unknown() -> None:
 
 @pytest.mark.guarantee("A large state does not cause elections")
 def test_chunks_are_not_tracked_by_gc() -> None:
-    chunks, handles, _ = filled(2000)
-    for handle in handles[::2]:
-        chunks.dereference(handle, 3, 9)
-    gc.collect()
-    assert not any(gc.is_tracked(shard) for shard in chunks._shards)
-    assert not gc.is_tracked(chunks._garbage)
-    assert not any(gc.is_tracked(chunk) for _, chunk in chunks.chunks())
+    """The master freezes its objects at startup, so later chunks must add nothing that a collection visits."""
+    rng, chunks = Random(1), ChunkMap()
+    handles = [ChunkHandle(rng.randbytes(16)) for _ in range(2000)]
+    gc.freeze()
+    try:
+        for handle in handles:
+            chunks.add(handle, 1, 5, SERVERS[:3], 3, 1)
+        for handle in handles[::2]:
+            chunks.dereference(handle, 3, 9)
+        visited = {id(referent) for referent in gc.get_referents(*gc.get_objects())}
+    finally:
+        gc.unfreeze()
+    records = [*(chunk for _, chunk in chunks.chunks()), *chunks._garbage.values()]
+    assert len(records) == len(handles)
+    assert sum(id(record) in visited for record in records) == 0
+    assert not any(map(gc.is_tracked, records))
 
 
 def test_server_ids_are_interned() -> None:
