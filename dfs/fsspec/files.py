@@ -186,7 +186,9 @@ class WrittenFile(StoredWhenClosed, io.BufferedIOBase):
         self.path = self.name = raw.name
         self.mode = raw.mode
         self.raw = raw
-        self._top: Any = raw if compress is None else compress(raw, mode=raw.mode[0])
+        self._top: Any = raw  # `__del__` needs it even if `compress` raises
+        if compress is not None:
+            self._top = compress(raw, mode=raw.mode[0])
 
     def write(self, data: Buffer) -> int:
         return cast(int, self._top.write(data))
@@ -231,14 +233,18 @@ class WrittenFile(StoredWhenClosed, io.BufferedIOBase):
     def discard(self) -> None:
         """Close the file without committing it."""
         self.raw.discard()  # first, because some compressors close the underlying file
-        if not self.closed and self._top is not self.raw:
-            with contextlib.suppress(DfsError, OSError, ValueError):  # the output is discarded anyway
-                self._top.close()
-        super().close()
+        self._close_without_output()
 
     def forget(self) -> None:
         """Discard the file when it is garbage-collected, and warn if it was never closed."""
         self.raw.forget()
+        self._close_without_output()
+
+    def _close_without_output(self) -> None:
+        if not self.closed and self._top is not self.raw:
+            vars(self.raw)["write"] = len  # a compressor that cannot empty its buffer fails again when it is collected
+            with contextlib.suppress(DfsError, OSError, ValueError):
+                self._top.close()
         super().close()
 
     def __del__(self) -> None:

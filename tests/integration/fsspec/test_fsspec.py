@@ -115,6 +115,15 @@ def test_a_failed_block_leaves_no_file(
     assert not fs.exists("/failed")
 
 
+@pytest.mark.parametrize("compression", ["gzip", "bz2", "xz", "zstd"])
+def test_a_forgotten_compressed_file_gives_only_one_warning(fs: DfsFileSystem, compression: str) -> None:
+    file = fs.open("/forgotten", "wb", compression=compression)
+    file.write(b"data")
+    with pytest.warns(RuntimeWarning, match="with` block") as caught:
+        del file
+    assert (len(caught), fs.exists("/forgotten")) == (1, False)
+
+
 @pytest.mark.parametrize(("mode", "compression"), MODES_AND_COMPRESSIONS)
 def test_written_data_reads_back_unchanged(
     fs: DfsFileSystem, options: dict[str, Any], mode: str, compression: str | None
