@@ -13,7 +13,7 @@ import struct
 import sys
 from collections.abc import Iterator
 from types import EllipsisType, ModuleType, UnionType
-from typing import Any, NamedTuple, NewType, Union, get_args, get_origin
+from typing import Any, NamedTuple, NewType, TypeAliasType, Union, get_args, get_origin
 
 import msgspec
 import pytest
@@ -122,11 +122,13 @@ def field_text(field: msgspec.structs.FieldInfo) -> str:
 def type_text(kind: Any) -> str:
     if isinstance(kind, EllipsisType):
         return "..."
+    if isinstance(kind, TypeAliasType):
+        return type_text(kind.__value__)
     if get_origin(kind) in (Union, UnionType):
         return " | ".join(map(type_text, get_args(kind)))
     if get_args(kind):
         return f"{type_text(get_origin(kind))}[{', '.join(map(type_text, get_args(kind)))}]"
-    return str(kind.__name__) if isinstance(kind, type | NewType) else str(kind)
+    return str(kind.__name__) if isinstance(kind, type | NewType) else str(kind).removeprefix("typing.")
 
 
 # --- the recorded list --------------------------------------------------------------------------------------

@@ -62,6 +62,7 @@ def pretend_to_be_macos() -> None:
         return real_function(library, name)
 
     ctypes.CDLL.__getitem__ = function
+    socket.TCP_KEEPALIVE = socket.TCP_KEEPIDLE  # its name on macOS
     for module, names in LINUX_ONLY.items():
         for name in names.split():
             vars(module).pop(name, None)
