@@ -1,4 +1,4 @@
-#!/usr/bin/python3 -IS
+#!/opt/dfs/bin/python3 -IS
 """The health check of the container image: `dfs-healthcheck [URL]` exits with 0 if the S3 gateway at URL is ready.
 
 The default is the gateway of the container's `dfs serve`. Under the names `mc` and `mcli`, this program accepts the two

@@ -1,4 +1,6 @@
-"""Build deploy/Containerfile with buildah, on a base from debootstrap. This needs root, but no image registry.
+"""Build deploy/Containerfile with buildah. This needs root, but no image registry.
+
+The base is Debian from debootstrap, with Python from conda-forge.
 
 The Debian mirror, the package index and its CA certificates are those that the machine is configured with. They are
 mounted or passed during the build, and the image does not record them.
@@ -26,6 +28,8 @@ CACHE = platformdirs.user_cache_path("dfs-container")
 NAME = "localhost/dfs:test"
 # Like Debian's slim images, the base has no documentation or translations.
 SLIM = ("/usr/share/doc/*", "/usr/share/info/*", "/usr/share/locale/*", "/usr/share/man/*")
+PYTHON_PREFIX = "/opt/python"  # in /usr/local, the libraries that come with it would replace those of Debian
+CONDA_PLATFORMS = {"amd64": "linux-64", "arm64": "linux-aarch64"}
 
 
 def output_of(*command: str | Path) -> str:
@@ -37,9 +41,9 @@ def buildah(cache: Path) -> list[str]:
     return ["buildah", f"--root={cache}/storage", f"--runroot={cache}/run", "--storage-driver=overlay"]
 
 
-def debian_suite() -> str:
-    """Return the Debian release of the Containerfile's default base."""
-    return re.search(r"^ARG BASE=debian:(\w+)-slim$", CONTAINERFILE.read_text(), re.MULTILINE)[1]
+def default_base() -> tuple[str, str]:
+    """Return the Python version and the Debian release of the Containerfile's default base."""
+    return re.search(r"^ARG BASE=python:([\d.]+)-slim-(\w+)$", CONTAINERFILE.read_text(), re.MULTILINE).groups()
 
 
 def debian_mirror() -> str:
@@ -54,7 +58,8 @@ def debian_mirror() -> str:
 def mirror_options(scratch: Path) -> list[str]:
     """Return the options that give the build the machine's Debian mirror, and its pip's index and CA certificates."""
     sources, mounted = scratch / "sources.list", scratch / "mnt"
-    sources.write_text(f"deb {debian_mirror()} {debian_suite()} main\n")
+    _, suite = default_base()
+    sources.write_text(f"deb {debian_mirror()} {suite} main\n")
     mounted.mkdir()
     # Both mount points exist in the base, so the build leaves no trace of them.
     options = [f"--volume={sources}:/etc/apt/sources.list:ro", f"--volume={mounted}:/mnt:ro"]
@@ -75,10 +80,21 @@ def native_architecture() -> str:
     return output_of("dpkg", "--print-architecture")
 
 
+def install_python(root: Path, version: str, architecture: str) -> None:
+    """Install Python below `root` as the official image has it: with pip, in /usr/local/bin, and without bytecode."""
+    prefix = root / PYTHON_PREFIX[1:]
+    source = ("--platform", CONDA_PLATFORMS[architecture], "--override-channels", "--channel", "conda-forge")
+    target = ("--prefix", prefix, "--relocate-prefix", PYTHON_PREFIX, "--always-copy", "--no-pyc")
+    output_of("micromamba", "create", "--quiet", "--yes", *source, *target, f"python={version}", "pip")
+    for directory in list(prefix.rglob("__pycache__")):
+        shutil.rmtree(directory)
+    (root / "usr/local/bin/python3").symlink_to(f"{PYTHON_PREFIX}/bin/python3")
+
+
 def build_base(cache: Path, architecture: str) -> str:
-    """Return the name of a minimal Debian image, which is created if the cache does not have it."""
-    suite = debian_suite()
-    name = f"localhost/debian-base:{suite}-{architecture}"
+    """Return the name of a minimal Debian image with Python, which is created if the cache does not have it."""
+    version, suite = default_base()
+    name = f"localhost/python-base:{version}-{suite}-{architecture}"
     if name in output_of(*buildah(cache), "images", "--format={{.Name}}:{{.Tag}}").split():
         return name
     with tempfile.TemporaryDirectory(dir=cache) as scratch:
@@ -86,6 +102,7 @@ def build_base(cache: Path, architecture: str) -> str:
         # In a mount namespace, so that an interrupted debootstrap leaves nothing mounted.
         debootstrap = ("unshare", "--mount", "debootstrap", "--variant=minbase", f"--arch={architecture}")
         output_of(*debootstrap, suite, root, debian_mirror())
+        install_python(root, version, architecture)
         (root / "etc/apt/sources.list").write_text("")
         (root / "etc/dpkg/dpkg.cfg.d/slim").write_text("".join(f"path-exclude {pattern}\n" for pattern in SLIM))
         unwanted = (*SLIM, "/var/cache/apt/*", "/var/lib/apt/lists/*", "/var/log/bootstrap.log", "/dev/*")
@@ -134,7 +151,7 @@ def main() -> None:
     parser.add_argument("archive", type=Path, help="the archive to write")
     parser.add_argument("--name", default=NAME, help="the name of the image (default: %(default)s)")
     parser.add_argument("--transport", choices=("oci-archive", "docker-archive"), default="oci-archive")
-    parser.add_argument("--architecture", choices=("amd64", "arm64"), help="default: that of this machine")
+    parser.add_argument("--architecture", choices=CONDA_PLATFORMS, help="default: that of this machine")
     parser.add_argument("--pull", action="store_true", help="pull the Containerfile's default base from its registry")
     arguments = parser.parse_args()
     if os.geteuid():

@@ -1,4 +1,6 @@
-"""Build the image and run its scenarios. This needs root, buildah, debootstrap, podman, runc, iptables and CNI plugins.
+"""Build the image and run its scenarios.
+
+This needs root, buildah, debootstrap, micromamba, podman, runc, iptables and CNI plugins.
 
 Podman runs in private mount, network and PID namespaces, so it sees none of the machine's containers, and all that it
 starts ends with the run. It leaves only its empty cgroup, libpod_parent. Arguments are passed to pytest.
@@ -15,7 +17,7 @@ from pathlib import Path
 
 from tests.support.container import image
 
-PROGRAMS = ("buildah", "debootstrap", "ip", "iptables", "podman", "runc", "unshare")
+PROGRAMS = ("buildah", "debootstrap", "ip", "iptables", "micromamba", "podman", "runc", "unshare")
 COMPOSE = Path(sys.prefix, "compose/bin")  # `make container` installs Docker Compose there
 # Podman's defaults fail where the limits cannot be raised, and where systemd does not run.
 CONTAINERS_CONF = """\
