@@ -32,5 +32,5 @@ jobs:
         with: {persist-credentials: false}
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - run: make test-client PYTHON=python

@@ -14,7 +14,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 300
     container: # .ci/prepare-container has the reasons
-      image: node:20-bookworm
+      image: node:26-bookworm
       options: --privileged --init --volume /dev:/dev --volume /tmp --volume /var/tmp
     steps:
       - uses: actions/checkout@v6

@@ -21,11 +21,13 @@ jobs:
     uses: ./.github/workflows/clients.yml
 
   packages:
-    runs-on: ubuntu-24.04 # has Python and Helm
+    runs-on: ubuntu-24.04 # has Helm
     timeout-minutes: 20
     steps:
       - uses: actions/checkout@v6
         with: {persist-credentials: false}
+      - uses: actions/setup-python@v6
+        with: {python-version-file: .python-version}
       - run: make release-wheel release-chart
       - uses: actions/upload-artifact@v7
         with: {name: packages, path: dist, if-no-files-found: error}
@@ -37,7 +39,7 @@ jobs:
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 60
     container: # .ci/prepare-container has the reasons
-      image: node:20-bookworm
+      image: node:26-bookworm
       options: --privileged --init --cgroupns=host --volume /dev:/dev --volume /tmp --volume /var/tmp
     steps:
       - uses: actions/checkout@v6

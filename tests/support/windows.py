@@ -15,7 +15,7 @@ from packaging.requirements import Requirement
 from tests.support.frontends.client_systems import WINDOWS_VARIABLE, wine_environment, wine_server
 
 ROOT = Path(__file__).parents[2]
-PYTHON_VERSION = "3.13"
+PYTHON_VERSION = "3.15"
 EXTRAS = ("fast", "fsspec")
 PIP = ("-m", "pip", "--quiet", "--disable-pip-version-check", "--no-input")
 
