@@ -39,7 +39,7 @@ NOBODY: Final = 65534
 SYSTEM_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 SYSTEMD_MARKER: Final = Path("/run/systemd/system")  # see sd_booted(3)
 _NOT_DATA: Final = frozenset({"lost+found", NEW_DISK_FILE})
-_REINSTALL: Final = "install dfs under /opt with the system's Python and umask 022 (see `dfs help cluster`)"
+_REINSTALL: Final = "install Python 3.15 and dfs under /opt, with umask 022 (see `dfs help cluster`)"
 
 
 def obstacles(program: Sequence[str]) -> list[str]:

@@ -1,13 +1,14 @@
 """A test machine: a real systemd as PID 1 of its own PID, mount, UTS, IPC, cgroup and network namespaces.
 
-The root file system is a scratch directory. The host's /usr, /sys and /proc/sys are read-only in it, and systemd sees
-only the journal's units and empty targets, so nothing outside the scratch directory is changed.
+The root file system is a scratch directory. The host's /usr, /sys, /proc/sys and Python are read-only in it, and
+systemd sees only the journal's units and empty targets, so nothing outside the scratch directory is changed.
 """
 
 import contextlib
 import os
 import shutil
 import subprocess
+import sys
 import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -15,7 +16,7 @@ from pathlib import Path
 from dfs.testing.cluster import wait_until
 
 SYSTEMD = Path("/usr/lib/systemd/systemd")
-PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin"
+PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/opt/python3.15/bin"
 BOOT_WAIT_S = 120.0
 COMMAND_TIMEOUT_S = 900.0
 TARGETS = ("sysinit", "basic", "multi-user", "network-online", "shutdown", "sockets", "remote-fs", "local-fs")
@@ -41,13 +42,14 @@ FILES = {
     ),
     "units/multi-user.target": "[Unit]\nWants=sysinit.target\nAfter=sysinit.target\n",
 }
-# Arguments: the root directory, the host name, then pairs of a host directory and its mount point.
+# Arguments: the root directory, the host name, Python's prefix, then pairs of a directory and its mount point.
 BOOT = """
 set -e
-root=$1; hostname "$2"; shift 2
+root=$1; hostname "$2"; python=$3; shift 3
 mount --bind "$root" "$root"; cd "$root"
 mount --bind -o ro /usr usr
 while [ $# -gt 0 ]; do mount --bind "$1" "./$2"; shift 2; done
+mkdir -p opt/python3.15; mount --bind -o ro "$python" opt/python3.15
 mount -t proc proc proc; mount --bind -o ro proc/sys proc/sys
 mount -t sysfs -o ro sysfs sys; mount -t cgroup2 cgroup2 sys/fs/cgroup
 mount -t tmpfs -o mode=755 tmpfs run; mount -t tmpfs -o mode=755 tmpfs dev
@@ -106,7 +108,8 @@ class Machine:
         enter_cgroup = ("sh", "-c", 'echo $$ >"$0/cgroup.procs" && exec "$@"', self._cgroup)
         unshare = ("unshare", "--mount", "--pid", "--uts", "--ipc", "--cgroup", "--fork", "--kill-child")
         mounts = [word for target, source in self._shared.items() for word in (source, target)]
-        command = [*enter_cgroup, *self._launcher, *unshare, "sh", "-c", BOOT, "boot", self.root, self.name, *mounts]
+        boot = ("sh", "-c", BOOT, "boot", self.root, self.name, sys.base_prefix, *mounts)
+        command = [*enter_cgroup, *self._launcher, *unshare, *boot]
         log = self.root / "boot.log"
         with log.open("w") as file:
             process = self._unshare = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=file, stderr=file)

@@ -39,10 +39,15 @@ def _show(printed: str) -> str:
     return printed
 
 
+def joined(lines: list[str]) -> list[str]:
+    """Return the lines of a shell script, each with its continuation lines."""
+    return "\n".join(lines).replace("\\\n", "").splitlines()
+
+
 def documented_commands() -> tuple[list[str], list[str]]:
     """Return the commands of cluster.md for the first machine, and for each other machine."""
     first, other, _checks = blocks("install-on-several-machines", ROOT / "docs/admin/cluster.md")
-    return "\n".join(first).replace("\\\n", "").splitlines(), other
+    return joined(first), joined(other)
 
 
 def prepare_software(directory: Path) -> dict[str, Path]:
