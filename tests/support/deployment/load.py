@@ -45,7 +45,7 @@ def library_cycle(client: DfsClient, path: str) -> None:
     client.rename(f"{path}.part", path)
     assert read(client, path) == content(path), "the library read other content"
     _not_yet_visible.append((time.monotonic() + VISIBLE_AFTER_S, path))
-    while _not_yet_visible[0][0] < time.monotonic():
+    while _not_yet_visible and _not_yet_visible[0][0] < time.monotonic():
         _, older = _not_yet_visible.popleft()
         assert mounted(older).read_bytes() == content(older), "the mount read other content"
 
