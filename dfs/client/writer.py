@@ -7,6 +7,7 @@ program pauses, the writer switches to sending only complete chunks, so that no 
 
 import contextlib
 import io
+import sys
 import threading
 import warnings
 from collections import deque
@@ -238,7 +239,8 @@ class DfsWriter(StoredWhenClosed, io.BufferedIOBase):
         """Close the file without storing it. Has no effect after the commit."""
         sending, self._sending, self.head, self._is_finished = self._sending, None, bytearray(), True
         super().close()
-        if sending is not None and self._owner.is_here:
+        # At exit, frozen threads may hold the upload's locks. Its chunks then expire.
+        if sending is not None and self._owner.is_here and not sys.is_finalizing():
             sending.leave(is_abandoned=True)
 
     def __del__(self) -> None:

@@ -703,6 +703,21 @@ def run_python(program: str, *arguments: str, **environment: str) -> str:
     return result.stderr
 
 
+@pytest.mark.parametrize("compression", [None, "gzip"])
+def test_a_file_that_is_open_at_exit_is_reported(options: dict[str, Any], compression: str | None) -> None:
+    """The exit freezes the threads of the upload, with the locks that they hold."""
+    program = f"""
+import fsspec, json, os, sys, warnings
+warnings.simplefilter("default")
+file = fsspec.filesystem("dfs", **json.loads(sys.argv[1])).open("/open-at-exit", "wb", compression={compression!r})
+file.write(os.urandom(5 << 20))
+file.raw._sending._allocator._lock.acquire()
+"""
+    stderr = run_python(program, json.dumps(options))
+    assert "'/open-at-exit' was never closed" in stderr
+    assert "Traceback" not in stderr
+
+
 def test_a_misspelled_storage_option_warns_on_stderr() -> None:
     stderr = run_python("import fsspec; fsspec.filesystem('dfs', confg='x', asynchronous=False)")
     assert stderr == "dfs: ignoring the unknown storage option 'confg'; did you mean 'config'?\n"
