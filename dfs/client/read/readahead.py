@@ -7,6 +7,7 @@ whose handoffs and copies would cost as much as the network transfer.
 This is a fast path. Late or invalid replies fall back to `ReplicaReader.read`.
 """
 
+import io
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -232,12 +233,16 @@ class ReadAhead:
         return filled(size, read)
 
 
+class _Memory(io.BytesIO):
+    """Unlike a `bytearray`, it is not zeroed while other threads wait for the GIL."""
+
+    def close(self) -> None:
+        """Do nothing. The finalizer calls this, and would fail while the traceback of a failed read has a view."""
+
+
 def filled(length: int, fill: Callable[[memoryview], None]) -> bytes:
     """Return `length` bytes written by `fill`, without copying them."""
-    memory = bytearray(length)
-    with memoryview(memory) as view:
+    memory = _Memory(bytes(length))
+    with memory.getbuffer() as view:
         fill(view)
-    try:
-        return memory.take_bytes()
-    except BufferError:  # the traceback of an attempt that failed still has a view
-        return bytes(memory)
+    return memory.getvalue()
