@@ -133,8 +133,8 @@ swarm: $(VENV)/.dev ## test random combinations of interfaces, features and faul
 fuzz: ## with python3.14, run coverage-guided fuzzing on every parser for SECONDS=60 each, or only TARGET=frames
 	@python3.14 -m venv --clear $(FUZZ_VENV)
 	@$(FUZZ_VENV)/bin/pip install --quiet --constraint $(LOCK) --ignore-requires-python . atheris
-	@mkdir $(FUZZ_VENV)/source && cp -r dfs tests $(FUZZ_VENV)/source
-	@find $(FUZZ_VENV)/source -name '*.py' -exec sed -i 's/^lazy //; s/frozendict()/{}/; s/version_info < (3, 15)/version_info < (3, 14)/' {} +
+	@mkdir $(FUZZ_VENV)/source && cp -rL dfs tests $(FUZZ_VENV)/source
+	@find $(FUZZ_VENV)/source -name '*.py' -exec sed -i 's/^lazy //; s/frozendict()/dict()/; s/version_info < (3, 15)/version_info < (3, 14)/' {} +
 	@PYTHONPATH=$(FUZZ_VENV)/source $(FUZZ_VENV)/bin/python -P -m tests.support.fuzz.run $(or $(TARGET),all) $(or $(SECONDS),60)
 
 report: $(VENV)/.run ## regenerate docs/reference/reliability.md: chaos for MINUTES=10, N=1000 Raft seeds, HISTORIES=3000
