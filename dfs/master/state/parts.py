@@ -4,7 +4,7 @@ The container also has the limits and the background work that involve several t
 """
 
 from collections.abc import Callable, Iterator
-from typing import Any, Final, TypeVarTuple
+from typing import Any, Final
 
 from dfs.errors import HasSnapshots, LimitExceeded, NotADirectory, NotFound, Overloaded, QuotaExceeded, Unsupported
 from dfs.master.state import error_texts
@@ -74,8 +74,6 @@ from dfs.rules.feature_level import (
 )
 from dfs.rules.ids import ChunkHandle
 from dfs.rules.protection import staying_servers
-
-EventTs = TypeVarTuple("EventTs")
 
 NODES_MAX = 20_000_000  # files and directories in the namespace and trash; about 8 GB of memory on each master
 SUBTREE_MAX = 25_000  # files and directories per `cp -r` or `setrep -R` command, which then takes at most 0.25 s
@@ -434,7 +432,7 @@ class StateParts:
         if stored_size > SIZE_TOTAL_MAX and self.level >= LEVEL_FILE_SIZES:
             raise LimitExceeded(f"the file would exceed the limit of {SIZE_TOTAL_MAX} bytes, including replicas")
 
-    def update_tables(
+    def update_tables[*EventTs](
         self, declared: Callable[[Table[Any, Any]], Callable[[Any, *EventTs], None] | None], *event: *EventTs
     ) -> None:
         """Pass an event to each table that declares a function for it. `declared` selects an `on_` property."""
