@@ -13,6 +13,6 @@ if sys.version_info < (3, 15):  # noqa: UP036 - pip does not check an editable i
 
 from dfs.moved import MovedModules
 
-__version__ = "0.7.0"
+__version__ = "0.8.0"
 
 sys.meta_path.append(MovedModules())
