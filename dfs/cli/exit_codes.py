@@ -11,8 +11,8 @@ import click
 from dfs import errors
 from dfs.cli.output import escape_controls, notice
 from dfs.errors import DfsError, LocalError, TargetExists
-from dfs.system.file_names import without_prefix
 lazy from dfs.runtime.log import for_stderr
+lazy from dfs.system.file_names import without_prefix
 
 EXIT_OK: Final = 0
 EXIT_FAILED: Final = 1

@@ -9,9 +9,9 @@ from typing import Any, Final
 import click
 
 from dfs.errors import ConfigError
-from dfs.rules.quantities import SIZE_PATTERN, SIZE_UNITS, parse_size
 lazy from dfs.config import parse_duration
 lazy from dfs.net.parts import TIME_MS_MAX, TIME_MS_MIN
+lazy from dfs.rules.quantities import SIZE_PATTERN, SIZE_UNITS, parse_size
 
 COUNT_MAX: Final = (1 << 63) - 1  # the largest integer in a wire message
 RATE_MIN: Final = 1024  # bytes per second; below it, even a handshake would time out

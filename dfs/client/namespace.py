@@ -11,12 +11,8 @@ from dfs import paths
 from dfs.client.calls.attributes import creator, normalized_status
 from dfs.client.calls.locks import LockCalls
 from dfs.client.calls.trees import TreeCalls
-from dfs.client.calls.undelete import undelete
-from dfs.client.calls.versions import Version, find_versions
 from dfs.client.core import Core
 from dfs.client.rpc.paging import paged
-from dfs.client.watch.polling import Watcher
-from dfs.client.watch.table import WatchEvent
 from dfs.errors import (
     AccessDenied,
     AlreadyExists,
@@ -31,6 +27,10 @@ from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind, NewAttributes, TrashEntry
 from dfs.paths import AnyPath
 from dfs.rules.feature_level import LEVEL_INODES
+lazy from dfs.client.calls.undelete import undelete
+lazy from dfs.client.calls.versions import Version, find_versions
+lazy from dfs.client.watch.polling import Watcher
+lazy from dfs.client.watch.table import WatchEvent
 
 
 class NamespaceCalls(LockCalls, TreeCalls):

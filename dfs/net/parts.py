@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 
 from dfs.rules.ids import ChunkHandle, ServerId, SessionId
-from dfs.rules.protection import Losses, Topology
+lazy from dfs.rules.protection import Losses, Topology
 
 BUCKET_XATTRS: Final = "trusted.dfs.s3."  # prefix of the attributes that hold the settings of an S3 bucket (level 4)
 CONTENT_XATTRS: Final = "system.dfs.content."  # prefix of the attributes that a change of content removes (level 3)

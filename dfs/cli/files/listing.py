@@ -1,11 +1,11 @@
 """The `ls` and `tree` commands."""
 
-import shutil
 import stat
 import sys
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, Final
+lazy import shutil
 
 import click
 
@@ -14,10 +14,10 @@ from dfs.cli.context import Cli
 from dfs.cli.exit_codes import Failures
 from dfs.cli.group import command, human_option, json_option, pass_cli, stale_option
 from dfs.cli.operands import REMOTE, REMOTE_DIRECTORY, Operand, operands, statuses
-from dfs.cli.owners import group_name, user_name
 from dfs.cli.quantities import Count
 from dfs.net.parts import FileStatus, Kind
 from dfs.paths import PATH_DEPTH_MAX, decode_name
+lazy from dfs.cli.owners import group_name, user_name
 
 LONG_ROWS: Final = 1000  # rows aligned together; larger directories are printed in batches
 Entry = tuple[Operand, FileStatus]

@@ -18,7 +18,7 @@ from dfs.net.parts import TIME_MS_MAX, TIME_MS_MIN, TIME_NOW, FileStatus, Kind, 
 from dfs.net.stamps import STAMP_XATTR
 from dfs.rules.feature_level import LEVEL_EARLY_TIMES
 from dfs.system import users
-from dfs.system.file_names import LongPath
+lazy from dfs.system.file_names import LongPath
 
 MODES = {Kind.FILE: stat.S_IFREG | 0o644, Kind.DIRECTORY: stat.S_IFDIR | 0o755}  # defaults at feature level 1
 SET_IDS: Final = stat.S_ISUID | stat.S_ISGID

@@ -21,12 +21,12 @@ from dfs.client.calls.lock_turns import LockTurns
 from dfs.client.rpc.masters import Caller, Calls, Masters
 from dfs.errors import Conflict, ConnectionFailed, DeadlineExceeded, DfsError, FileLocked, NoQuorum, NotFound
 from dfs.net import messages as m
-from dfs.net.lock_ranges import lock_inode
 from dfs.net.parts import LOCK_END, CallId, FileLock, FileStatus
 from dfs.paths import AnyPath
 from dfs.rules.ids import ID_SIZE, new_session_id
 from dfs.runtime.clock import Deadline, boot_s
 from dfs.runtime.log import get_logger
+lazy from dfs.net.lock_ranges import lock_inode
 
 RENEW_S: Final = 10.0
 RETRY_S: Final = 1.0  # delay after a failed lease renewal

@@ -31,7 +31,6 @@ from dfs.errors import (
 )
 from dfs.net.blocking.channel import Channel
 from dfs.net.blocking.pacing import Bandwidth
-from dfs.net.key_file import KeyFile
 from dfs.net.messages import PROGRESS_ID_MIN, ErrorReply, Message
 from dfs.net.security.access_key import AccessKey
 from dfs.net.security.auth import ClusterKey
@@ -39,6 +38,7 @@ from dfs.rules.addresses import split_proxy
 from dfs.rules.formatting import size_text
 from dfs.runtime.clock import NOW, SYSTEM_CLOCK, Clock, Deadline, StallTimeout
 from dfs.system.host import after_fork
+lazy from dfs.net.key_file import KeyFile
 
 CONNECT_TIMEOUT_S = 2.0  # for a chunk server; short, because other replicas exist
 IDLE_PER_ADDRESS_MAX = 8  # idle connections to one server
