@@ -116,6 +116,7 @@ def test_a_form_of_boto3_stores_its_file_metadata_and_tags(gateway, credentials,
     assert s3.get_object_tagging(Bucket=bucket, Key="in/é.bin")["TagSet"] == [{"Key": "a b", "Value": "é+"}]
 
 
+@pytest.mark.filterwarnings("ignore:datetime.datetime.utcnow:DeprecationWarning:minio")
 def test_a_form_of_minio_py_stores_an_empty_file(gateway, credentials, s3, bucket):
     policy = PostPolicy(bucket, datetime.now(UTC) + timedelta(hours=1))
     policy.add_starts_with_condition("key", "in/")

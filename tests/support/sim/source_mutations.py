@@ -25,6 +25,8 @@ class Mutation(NamedTuple):
         if source.count(self.old) != 1:
             raise LookupError(f"update the mutation; its text must occur exactly once in {self}")
         module = compile(textwrap.dedent(source.replace(self.old, self.new)), "<mutation>", "exec")
+        if self.function.__type_params__:  # they have a scope of their own around the function
+            (module,) = (it for it in module.co_consts if isinstance(it, CodeType))
         (code,) = (it for it in module.co_consts if isinstance(it, CodeType) and it.co_name == original.co_name)
         self.function.__code__ = code
         try:
