@@ -151,7 +151,7 @@ class StrictProtocol(HttpToolsProtocol):
             raise _StopParsing
         if not self.url.startswith(b"/") and (authority := urlsplit(self.url).netloc):  # RFC 9112, section 3.2.2
             self.headers[:] = [(b"host", authority), *(header for header in self.headers if header[0] != b"host")]
-        if all(name != b"host" for name, _ in self.headers):  # uvicorn would refuse it, but health probes often omit it
+        if b"host" not in dict(self.headers):  # uvicorn would refuse it, but health probes often omit it
             self.headers.append((b"host", b""))
         self.expect_100_continue &= self.parser.get_http_version() == "1.1"
         reception = Reception(

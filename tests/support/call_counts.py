@@ -18,7 +18,7 @@ from pathlib import Path
 COUNTERS_MAX = 1 << 15
 SHOWN_MAX = 25
 UNCOUNTED = ("asyncio.", "selectors.")  # uvloop, which is optional, replaces most of these
-# The figures are those of Python 3.11; later versions inline comprehensions. Far fewer calls mean an outdated figure.
+# Far fewer calls mean an outdated figure.
 LOWEST, HIGHEST = 0.75, 1.1
 
 
