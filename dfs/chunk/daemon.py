@@ -19,6 +19,7 @@ from dfs.runtime.data_mounts import find_unmounted, refuse_unmounted
 from dfs.runtime.descriptor_limit import raise_descriptor_limit
 from dfs.runtime.log import configure, get_logger
 from dfs.system.allocator import limit_arenas
+from dfs.system.clock_steps import follow_clock_steps
 from dfs.system.restart import restart_in_place
 lazy from dfs.chunk.metrics import ChunkMetrics
 lazy from dfs.net.metrics_port import MetricsPort, metrics_renderer, open_metrics_port
@@ -42,6 +43,7 @@ def run(config: ClusterConfig, name: str) -> None:
         key = ClusterKey.load(config.secret_file, config.name, encrypt=config.encrypt)
         raise_descriptor_limit(DESCRIPTORS_WANTED)
         limit_arenas()
+        follow_clock_steps()
         gc.collect()  # the command line postpones the first one, and until then failed transfers keep their buffers
         stop = Event()
         with _stop_on_signals(stop) as signals:

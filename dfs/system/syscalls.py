@@ -14,13 +14,15 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 lazy import ctypes
 
-# These values and system call numbers are the same on all supported architectures.
+# These values and system call numbers are the same on all supported architectures, except that of tgkill.
 RWF_NOWAIT: Final = 8  # linux/fs.h
 TCP_NOTSENT_LOWAT: Final = 25  # linux/tcp.h
 _O_TMPFILE: Final = 0o20000000  # asm-generic/fcntl.h, without O_DIRECTORY
 _MFD_CLOEXEC: Final = 1  # linux/memfd.h
 _PIDFD_SEND_SIGNAL: Final = 424
 _PIDFD_OPEN: Final = 434
+_TGKILL: Final = {"x86_64": 234, "ppc64le": 250, "s390x": 241}  # the others have that of asm-generic
+_TGKILL_GENERIC: Final = 131
 _IOVEC: Final = struct.Struct("@PN")  # address, size
 _IN_NEW_SESSION: Final = "import os, sys; os.setsid(); os.execv(sys.argv[1], sys.argv[1:])"
 
@@ -43,6 +45,11 @@ def pidfd_open(pid: int) -> int:
 def pidfd_send_signal(pidfd: int, number: signal.Signals) -> None:
     """Send a signal through a pidfd, which is safe against PID reuse."""
     _system_call(_PIDFD_SEND_SIGNAL, pidfd, number, 0, 0)
+
+
+def signal_thread(native_id: int, number: signal.Signals) -> None:
+    """Send a signal to a thread of this process. Unlike `signal.pthread_kill`, this is safe if the thread has ended."""
+    _system_call(_TGKILL.get(os.uname().machine, _TGKILL_GENERIC), os.getpid(), native_id, number)
 
 
 def read_with_flags(fd: int, buffer: memoryview, offset: int, flags: int) -> int:
@@ -71,7 +78,7 @@ def _libc() -> ctypes.CDLL:
 
 
 def _system_call(*words: int) -> int:
-    """Make a system call that glibc has wrapped only since 2.36, given its number and arguments."""
+    """Make a system call that glibc 2.28 does not wrap, given its number and arguments."""
     return _checked(_libc().syscall(*map(ctypes.c_long, words)))
 
 

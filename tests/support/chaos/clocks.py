@@ -23,12 +23,16 @@ _OFFSET = struct.Struct("=q")  # nanoseconds
 _PROGRAM = r"""
 #define _GNU_SOURCE
 #include <dlfcn.h>
+#include <errno.h>
 #include <fcntl.h>
+#include <semaphore.h>
 #include <stdlib.h>
 #include <sys/mman.h>
 #include <sys/time.h>
 #include <time.h>
 #include <unistd.h>
+
+#define SLICE 230000000LL /* nanoseconds after which a wait notices a step */
 
 static const long long none = 0;
 static const volatile long long *offset = &none;
@@ -61,6 +65,22 @@ int gettimeofday(struct timeval *restrict at, void *restrict zone) {
     at->tv_sec = moment.tv_sec;
     at->tv_usec = moment.tv_nsec / 1000;
     return 0;
+}
+
+/* Some builds of Python time their locks with this call. It ends when the wall clock reaches `until`. */
+int sem_timedwait(sem_t *restrict semaphore, const struct timespec *restrict until) {
+    for (;;) {
+        struct timespec now, end;
+        clock_gettime(CLOCK_REALTIME, &now);
+        long long left = until->tv_sec - now.tv_sec > 1 ? 1000000000LL
+            : (until->tv_sec - now.tv_sec) * 1000000000LL + until->tv_nsec - now.tv_nsec;
+        real(CLOCK_MONOTONIC, &end);
+        long long moment = end.tv_sec * 1000000000LL + end.tv_nsec + (left < 0 ? 0 : left < SLICE ? left : SLICE);
+        end.tv_sec = moment / 1000000000LL;
+        end.tv_nsec = moment % 1000000000LL;
+        int failed = sem_clockwait(semaphore, CLOCK_MONOTONIC, &end);
+        if (!failed || errno != ETIMEDOUT || left <= 0) return failed;
+    }
 }
 
 time_t time(time_t *at) {
