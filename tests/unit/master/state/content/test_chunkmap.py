@@ -99,15 +99,13 @@ def test_chunks_are_not_tracked_by_gc() -> None:
     """The master freezes its objects at startup, so later chunks must add nothing that a collection visits."""
     rng, chunks = Random(1), ChunkMap()
     handles = [ChunkHandle(rng.randbytes(16)) for _ in range(2000)]
+    gc.collect()
     gc.freeze()
-    try:
-        for handle in handles:
-            chunks.add(handle, 1, 5, SERVERS[:3], 3, 1)
-        for handle in handles[::2]:
-            chunks.dereference(handle, 3, 9)
-        visited = {id(referent) for referent in gc.get_referents(*gc.get_objects())}
-    finally:
-        gc.unfreeze()
+    for handle in handles:
+        chunks.add(handle, 1, 5, SERVERS[:3], 3, 1)
+    for handle in handles[::2]:
+        chunks.dereference(handle, 3, 9)
+    visited = {id(referent) for referent in gc.get_referents(*gc.get_objects())}
     records = [*(chunk for _, chunk in chunks.chunks()), *chunks._garbage.values()]
     assert len(records) == len(handles)
     assert sum(id(record) in visited for record in records) == 0
