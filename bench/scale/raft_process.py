@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any
 
 from dfs.errors import DfsError
+from dfs.master.state.levels import LEVEL_FIRST
 from dfs.net.security.auth import ClusterKey
 from dfs.raft.log import RaftLog
-from dfs.rules.feature_level import LEVEL_FIRST
 from dfs.runtime.log import configure
 
 KEY = ClusterKey.from_secret(b"bench secret of thirty-two bytes!", "bench")

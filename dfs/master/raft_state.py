@@ -17,7 +17,7 @@ Invariants:
    unlinked list. The inode index has one row for each of its names, and all of its names have identical records.
 
 Error text is replicated too, because the session table stores error replies. From feature level 2 on, the text affects
-no decision and may differ between releases. For feature level 1, see `dfs.master.state.legacy.level1_errors`.
+no decision and may differ between releases. For feature level 1, see `dfs.master.state.old_formats.level1_errors`.
 
 A checkpoint is loaded incrementally while the current state stays in use, and is then swapped in atomically. The old
 state is also freed incrementally: freeing a million files in one step would take as long as an election timeout.
@@ -44,7 +44,8 @@ from dfs.master.state.handlers.batch_commands import refreshed
 from dfs.master.state.handlers.table import COMMANDS
 from dfs.master.state.handlers.write_back import write_back
 from dfs.master.state.invariants import check_invariants
-from dfs.master.state.legacy.level1_errors import stored_text
+from dfs.master.state.levels import LEVEL_FIRST, LEVEL_KEPT_COPIES, LEVEL_KEY_LIMITS, LEVEL_REMOVED_QUOTAS
+from dfs.master.state.old_formats.level1_errors import stored_text
 from dfs.master.state.operations.declarations import Command, Handler, select
 from dfs.master.state.operations.directory_ctimes import start_directories
 from dfs.master.state.operations.request_paths import followed
@@ -55,7 +56,6 @@ from dfs.master.state.tree.key_trash import EarlyExpiry
 from dfs.net import messages as m
 from dfs.net.parts import CallId
 from dfs.net.security.caller import Caller
-from dfs.rules.feature_level import LEVEL_FIRST, LEVEL_KEPT_COPIES, LEVEL_KEY_LIMITS, LEVEL_REMOVED_QUOTAS
 
 TRASH_KEEP_MS = 3 * 24 * 60 * 60 * 1000
 REPLICATION = 3

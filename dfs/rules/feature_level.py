@@ -12,13 +12,14 @@ docs/reference/releases.md. After a level is released, the first change that nee
 the level to releases.md and to the heading and upgrade notes in CHANGELOG.md.
 
 Before you reword an error that a mutation can raise at level 1, give it a template, and keep its old text in
-dfs/master/state/legacy/level1_errors.py.
+dfs/master/state/old_formats/level1_errors.py.
 """
 
 from typing import Final
 
 LEVEL_FIRST: Final = 1  # assumed for a node that reports no level
 LEVEL: Final = 8  # the highest level that this release supports
+LEVEL_PREVIOUS: Final = 7  # the level of the last release, which is the lowest at which a cluster serves requests
 LEVEL_WRITERS: Final = 2  # chunk handles identify their writer, so that an abandoned upload can be collected
 LEVEL_NAMES: Final = 2  # a directory cannot be moved, copied or restored so that a path below it exceeds the limits
 LEVEL_IMPORTS: Final = 2  # the state records whether it was created by an import
@@ -94,3 +95,6 @@ LEVEL_SET_ID_BITS: Final = 8  # a change of a file's owner or content clears its
 LEVEL_PRIVATE_COPIES: Final = 8  # a copy within the cluster is never more readable than its source
 LEVEL_SAFE_RESTORES: Final = 8  # a restore keeps what it replaces, and makes nothing more readable than it was
 LEVEL_TRASHED_DIRECTORIES: Final = 8  # a deleted directory returns with its attributes, and its trash is its own
+LEVEL_DIRECTORY_OWNERS: Final = 8  # what a key without an owner creates belongs to the owner of its directory
+LEVEL_USED_DIRECTORIES: Final = 8  # a directory that is in use outlives its last object
+LEVEL_ACTORS: Final = 8  # a change names the Unix user who made it, and the trash records who deleted an entry

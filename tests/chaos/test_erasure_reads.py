@@ -15,7 +15,7 @@ from random import Random
 
 import pytest
 
-from dfs.rules.feature_level import LEVEL_ERASURE
+from dfs.master.state.levels import LEVEL_ERASURE
 from dfs.rules.small_data import INLINE_SIZE_MAX
 from dfs.testing.cluster import wait_until
 from tests.compat.commands import ROOT

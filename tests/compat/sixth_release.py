@@ -32,6 +32,7 @@ from dfs.client.object_metadata import portable, stored_tags
 from dfs.config import load_config
 from dfs.master.admin.export import read_export
 from dfs.master.state import commands
+from dfs.master.state.levels import LEVEL_SWEEP_TURNS
 from dfs.master.state.versions import rule, sweeps
 from dfs.mirror import promote, pull
 from dfs.mount.options import MountOptions
@@ -40,7 +41,6 @@ from dfs.mount.task import Task
 from dfs.net import messages as m
 from dfs.net.parts import PORTABLE_XATTR
 from dfs.net.stamps import NULL_ID, Stamp, Written, stamp_of
-from dfs.rules.feature_level import LEVEL_SWEEP_TURNS
 from dfs.rules.ids import ChunkHandle
 from dfs.runtime import data_mounts
 from dfs.sync.attributes import SOURCE_XATTR

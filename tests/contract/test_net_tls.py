@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from dfs.errors import AuthenticationFailed, ConnectionFailed, DeadlineExceeded, DfsError, Overloaded, ProtocolError
+from dfs.master.state.levels import LEVEL_TLS
 from dfs.net.aio.channel import AioChannel
 from dfs.net.aio.server import AioServer, RequestContext
 from dfs.net.blocking import local, tls_socket
@@ -33,7 +34,6 @@ from dfs.net.security.handshake import OLD_HELLO_MAGIC, OLD_HELLO_SIZE
 from dfs.net.security.hello_formats import HelloKind
 from dfs.net.security.secret_file import Secret, SecretState, format_secrets
 from dfs.rules.addresses import split_address
-from dfs.rules.feature_level import LEVEL_TLS
 from dfs.rules.ids import new_server_id
 from dfs.runtime.clock import NOW, Deadline
 from dfs.testing.cluster import wait_until

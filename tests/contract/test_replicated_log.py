@@ -14,10 +14,10 @@ import pytest
 
 from dfs.admin.local.ports import free_ports
 from dfs.errors import DfsError, InvalidArgument, NoQuorum, NotLeader, OutcomeUnknown, StorageCorrupt
+from dfs.master.state.levels import LEVEL_FIRST
 from dfs.net.security.auth import ClusterKey
 from dfs.raft.log import RaftLog
 from dfs.raft.replicated_log import ReplicatedLog
-from dfs.rules.feature_level import LEVEL_FIRST
 from tests.support.doubles.memory_log import MemoryGroup
 
 pytestmark = pytest.mark.long

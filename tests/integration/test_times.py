@@ -11,8 +11,8 @@ import pytest
 from dfs.client import DfsClient
 from dfs.fsspec import DfsFileSystem
 from dfs.fsspec.clients import close_clients
+from dfs.master.state.levels import LEVEL_EARLY_TIMES
 from dfs.net.parts import TIME_MS_MIN
-from dfs.rules.feature_level import LEVEL_EARLY_TIMES
 from dfs.s3.protocol.conditions import http_date, is_modified
 from dfs.s3.protocol.documents import timestamp
 from tests.support.in_process.cluster import MemoryCluster

@@ -9,7 +9,7 @@ from dfs.health.diagnosis import diagnose
 from dfs.health.observation import Observation
 from dfs.master.healing import server_set
 from dfs.master.servers.starts import Starts
-from dfs.master.state.legacy.racks import layout_by_labels
+from dfs.master.state.old_formats.racks import layout_by_labels
 from dfs.net import messages as m
 from dfs.net.parts import StartProgress
 from tests.support.in_process.masters import MIB

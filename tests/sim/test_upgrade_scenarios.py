@@ -2,8 +2,9 @@
 
 import pytest
 
+from dfs.master.state.levels import LEVEL_FIRST
 from dfs.net import messages as m
-from dfs.rules.feature_level import LEVEL, LEVEL_FIRST
+from dfs.rules.feature_level import LEVEL
 from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.scenarios import simulated, wait_for_leader
 

@@ -7,9 +7,9 @@ import pytest
 
 from dfs.errors import NotFound, Overloaded
 from dfs.master.state.commands import RaiseLevel
+from dfs.master.state.levels import LEVEL_VERSIONS
 from dfs.net import messages as m
 from dfs.net.stamps import LockMode, VersionLock
-from dfs.rules.feature_level import LEVEL_VERSIONS
 from tests.support.sim.cluster.convergence import converge
 from tests.support.sim.cluster.regressions import VERSION_FAULTS
 from tests.support.sim.cluster.scenarios import simulated, wait_until

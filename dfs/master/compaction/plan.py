@@ -58,7 +58,7 @@ class Options:
     live: frozenset[ServerId]
     unreadable: Container[ChunkHandle] = ()
     is_full: bool = False  # the cluster is full, so only dead bytes count
-    is_background: bool = False  # the chunks of held files are left alone too (dfs.master.state.legacy.holds)
+    is_background: bool = False  # the chunks of held files are left alone too (dfs.master.state.old_formats.holds)
     pack_size_min: int = MEMBER_SIZE_MIN
 
 

@@ -1,7 +1,7 @@
 """The templates of the state machine's errors that are rendered in more than one way.
 
-dfs.master.state.legacy.level1_errors renders the same arguments in the wording of feature level 1. A template can be
-reworded freely, as long as it keeps its arguments. The caller quotes paths with `dfs.paths.shown`.
+dfs.master.state.old_formats.level1_errors renders the same arguments in the wording of feature level 1. A template
+can be reworded freely, as long as it keeps its arguments. The caller quotes paths with `dfs.paths.shown`.
 """
 
 from typing import Final, NamedTuple

@@ -13,11 +13,11 @@ from dfs.master.state.content import extent_tree, extents
 from dfs.master.state.content.chunkmap import ChunkMap
 from dfs.master.state.content.extent_tree import PAGE_MAX, Page, Piece
 from dfs.master.state.content.extents import Packable
+from dfs.master.state.levels import LEVEL_EXTENT_PAGES
 from dfs.master.state.parts import StateParts
 from dfs.master.state.tree.nodes import File
 from dfs.master.state.views import Extent
 from dfs.paths import shown
-from dfs.rules.feature_level import LEVEL_EXTENT_PAGES
 
 EXTENTS_TOTAL_MAX: Final = 100_000_000  # in the pages of all files; about 4 GB of memory on each master
 

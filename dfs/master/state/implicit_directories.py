@@ -1,13 +1,13 @@
 """The root of an object tree, and the implicit directories below it (dfs.net.messages.objects)."""
 
 from dfs.errors import MISSING_ROOT, InvalidArgument, NotADirectory, NotFound
+from dfs.master.state.levels import LEVEL_EMPTIED_DIRECTORIES
 from dfs.master.state.parts import StateParts
 from dfs.master.state.tree.namespace import ResolvedPath
 from dfs.master.state.tree.nodes import Directory, File, Node
 from dfs.net.attributes import Attributes, make_attributes, without_content_xattrs
 from dfs.net.directory_keys import EMPTIED, IMPLICIT, is_directory_key, is_stored
 from dfs.paths import parent, shown, split
-from dfs.rules.feature_level import LEVEL_EMPTIED_DIRECTORIES
 
 
 def require_root(parts: StateParts, path: str, root_depth: int) -> None:

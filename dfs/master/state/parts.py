@@ -26,9 +26,23 @@ from dfs.master.state.content.chunkmap import CHUNKS, FREE_STEP_MAX, GARBAGE, IN
 from dfs.master.state.content.edits import DROPPED_EDITS, EDIT_BOUNDS, EDITS, Edits
 from dfs.master.state.content.extents import EXTENTS_MAX
 from dfs.master.state.content.group_rows import GROUPS
-from dfs.master.state.legacy.holds import HOLDS, HoldTable
-from dfs.master.state.legacy.index_build import IndexBuild
-from dfs.master.state.legacy.moves import MoveLog
+from dfs.master.state.levels import (
+    LEVEL_ATTRIBUTES,
+    LEVEL_EDITS,
+    LEVEL_FILE_SIZES,
+    LEVEL_FIRST,
+    LEVEL_INHERITANCE,
+    LEVEL_INODES,
+    LEVEL_REMOVED_QUOTAS,
+    LEVEL_TIMELINES,
+    LEVEL_VERSIONED_LINKS,
+    LEVEL_VERSIONS,
+    LEVEL_WRITERS,
+    LEVEL_YIELDING_TAILS,
+)
+from dfs.master.state.old_formats.holds import HOLDS, HoldTable
+from dfs.master.state.old_formats.index_build import IndexBuild
+from dfs.master.state.old_formats.moves import MoveLog
 from dfs.master.state.progress import PENDING_INODES, PROGRESS
 from dfs.master.state.table import BoundTable, Table, Trees, check_all_listed, owned_by, owned_by_state
 from dfs.master.state.tree.detached import is_detached
@@ -66,21 +80,7 @@ from dfs.master.state.versions.sweeps import SWEEPS, SweepQueue
 from dfs.net.parts import SIZE_TOTAL_MAX
 from dfs.net.stamps import split_version
 from dfs.paths import ROOT, SNAPSHOTS_MARK, overlap, shown, split
-from dfs.rules.feature_level import (
-    LEVEL_ATTRIBUTES,
-    LEVEL_EDITS,
-    LEVEL_FILE_SIZES,
-    LEVEL_FIRST,
-    LEVEL_INHERITANCE,
-    LEVEL_INODES,
-    LEVEL_REMOVED_QUOTAS,
-    LEVEL_TIMELINES,
-    LEVEL_TRASHED_DIRECTORIES,
-    LEVEL_VERSIONED_LINKS,
-    LEVEL_VERSIONS,
-    LEVEL_WRITERS,
-    LEVEL_YIELDING_TAILS,
-)
+from dfs.rules.feature_level import LEVEL_TRASHED_DIRECTORIES
 from dfs.rules.ids import ChunkHandle
 from dfs.rules.protection import staying_servers
 

@@ -5,11 +5,11 @@ from typing import Final, Protocol
 
 import msgspec
 
-from dfs.master.state.legacy.index_build import IndexBuild
+from dfs.master.state.levels import LEVEL_INODES
+from dfs.master.state.old_formats.index_build import IndexBuild
 from dfs.master.state.table import UNCHANGED, Table
 from dfs.master.state.tree.namespace import Namespace
 from dfs.master.state.tree.restore import Frame, Restore
-from dfs.rules.feature_level import LEVEL_INODES
 
 
 class JobOwner(Protocol):

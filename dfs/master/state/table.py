@@ -8,7 +8,7 @@ their checkpoints. A new table must therefore stay empty until the cluster reach
 row goes last and has an empty default (0, False, ""). Old checkpoints then still load, and the previous release can
 load new ones until the feature level is raised (see dfs.master.state.commands).
 
-To add a table, follow the example of dfs/master/state/legacy/holds.py:
+To add a table, follow the example of dfs/master/state/old_formats/holds.py:
 
 1. Create its module in dfs/master/state/tree, content, clients or cluster. It has the class that holds the rows in
    memory, a struct for one row, a struct for a list of rows with a tag that no other table has, and the `Table`.

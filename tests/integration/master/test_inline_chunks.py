@@ -14,9 +14,9 @@ from dfs.master.files.inline import InlineChunks, InlineTask
 from dfs.master.servers.sessions import Sessions
 from dfs.master.state.commands import ReplicaChange
 from dfs.master.state.content import inline as table
+from dfs.master.state.levels import LEVEL_FIRST
 from dfs.net import messages as m
 from dfs.net.parts import DiskReport
-from dfs.rules.feature_level import LEVEL_FIRST
 from dfs.rules.ids import ServerId
 from tests.support.in_process.chunk_counts import held, stored_count
 from tests.support.in_process.cluster import MemoryCluster

@@ -17,8 +17,8 @@ from dfs.master.admin.export import export_lines, load_export
 from dfs.master.files import schedules
 from dfs.master.state.handlers import schedule_commands, snapshot_commands
 from dfs.master.state.handlers.schedule_commands import due_schedules, list_schedules
+from dfs.master.state.levels import LEVEL_INTERVALS
 from dfs.net import messages as m
-from dfs.rules.feature_level import LEVEL_INTERVALS
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.in_process.cluster import MemoryCluster
 

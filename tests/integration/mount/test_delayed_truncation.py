@@ -14,12 +14,12 @@ import pytest
 from dfs import errors
 from dfs.client.rpc.masters import Masters
 from dfs.master.state.content.edits import Edits
+from dfs.master.state.levels import LEVEL_EDITS
 from dfs.mount.device import STORED
 from dfs.mount.fuse import protocol as k
 from dfs.mount.handlers.file_io import KEEP_SIZE, PUNCH_HOLE
 from dfs.net import messages as m
 from dfs.net.parts import NewExtent, PackedFile
-from dfs.rules.feature_level import LEVEL_EDITS
 from tests.differential.differences import sampled_seeds
 from tests.support.mount.daemon import begin
 from tests.support.mount.machine import Machine, node_on, refuse

@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from dfs.errors import Unsupported
+from dfs.master.state.levels import LEVEL_WHITEOUTS
 from dfs.mount.handlers.names import RENAME_NOREPLACE, RENAME_WHITEOUT
 from dfs.mount.remote.client import MountClient
 from dfs.net.parts import NewAttributes
-from dfs.rules.feature_level import LEVEL_WHITEOUTS
 from tests.support.in_process.commands import cluster_at_level
 from tests.support.mount.fuse_mounts import MountPair, mounted_pair
 

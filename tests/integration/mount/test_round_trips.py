@@ -11,13 +11,13 @@ import pytest
 
 from dfs import errors
 from dfs.client.rpc.masters import Masters
+from dfs.master.state.levels import LEVEL_ATTRIBUTES, LEVEL_INODES
 from dfs.mount.data import content
 from dfs.mount.fuse import protocol as k
 from dfs.mount.handlers.file_io import KEEP_SIZE, PUNCH_HOLE
 from dfs.net import messages as m
 from dfs.net.parts import KEPT_EXTENTS_MAX, KEPT_NUMBER, NewAttributes, NewExtent
 from dfs.rules import acl
-from dfs.rules.feature_level import LEVEL_ATTRIBUTES, LEVEL_INODES
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.in_process.commands import cluster_at_level
 from tests.support.mount.counting import CountedMachine

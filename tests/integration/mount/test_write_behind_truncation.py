@@ -7,10 +7,10 @@ import pytest
 
 from dfs import errors
 from dfs.client.core import Core
+from dfs.master.state.levels import LEVEL_EDITS
 from dfs.mount.fuse import protocol as k
 from dfs.mount.handover.calls import CallJournal
 from dfs.net import messages as m
-from dfs.rules.feature_level import LEVEL_EDITS
 from tests.support.mount.failed_close import lose_replies, truncate
 
 pytestmark = pytest.mark.long

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from dfs.rules.feature_level import LEVEL, LEVEL_BUCKET_SETTINGS
+from dfs.master.state.levels import LEVEL_BUCKET_SETTINGS
+from dfs.rules.feature_level import LEVEL
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from dfs.web.bucket_presets import policy_content
 from tests.compat.releases import last_release_at, source_of

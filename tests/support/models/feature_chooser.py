@@ -9,12 +9,12 @@ from dfs.master.raft_state import MasterState
 from dfs.master.state.content.extents import HOLE
 from dfs.master.state.handlers.relocation import ChunkRange, RelocatedExtents, RelocateExtents, SurveyedHolder
 from dfs.master.state.handlers.schedule_commands import RunSchedule, due_schedules
+from dfs.master.state.levels import LEVEL_ENABLED_KEYS, LEVEL_PRESERVING_COPIES, LEVEL_RETAINED_REPLICAS
 from dfs.master.state.queries.listings import stat_path
 from dfs.net import messages as m
 from dfs.net import parts
 from dfs.net.security.caller import NODE, Caller
 from dfs.paths import join
-from dfs.rules.feature_level import LEVEL_ENABLED_KEYS, LEVEL_PRESERVING_COPIES, LEVEL_RETAINED_REPLICAS
 from dfs.rules.ids import ChunkHandle
 from tests.support.models.naive_state import NaiveFile
 from tests.support.models.state_commands import NAMES, SERVERS, Chooser

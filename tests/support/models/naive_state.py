@@ -9,10 +9,10 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from dfs import errors
+from dfs.master.state.levels import LEVEL_FIRST
 from dfs.net import messages as m
 from dfs.net import parts
 from dfs.paths import ROOT, ancestry, is_below, join, parent, split
-from dfs.rules.feature_level import LEVEL_FIRST
 from dfs.rules.ids import ChunkHandle, ServerId
 from tests.support.models.naive_attributes import (
     DIRECTORY,

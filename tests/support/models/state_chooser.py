@@ -10,12 +10,12 @@ from dfs.errors import DfsError
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import BeginTail, CommitTail, ExpireLocks, ExpireSessions, ForgetAppenders, PinInodes
 from dfs.master.state.handlers.schedule_commands import RunSchedule
+from dfs.master.state.levels import LEVEL_INODES
 from dfs.master.state.operations.request_paths import followed
 from dfs.master.state.queries.listings import list_snapshots, list_trash, list_tree, stat_path
 from dfs.net import messages as m
 from dfs.net import parts
 from dfs.paths import at_inode, join
-from dfs.rules.feature_level import LEVEL_INODES
 from dfs.rules.ids import ChunkHandle, SessionId
 from tests.support.models.feature_chooser import HOUR_MS, FeatureChooser
 from tests.support.models.naive_attributes import PRESENT, NaiveDirectory

@@ -24,13 +24,14 @@ from dfs.master.state.commands import (
     SetServerMode,
     TrimReplicas,
 )
+from dfs.master.state.levels import LEVEL_ATTRIBUTES, LEVEL_FIRST, LEVEL_HOLES, LEVEL_PRESERVING_COPIES
 from dfs.master.state.operations.request_paths import followed
 from dfs.master.state.queries.files import extent_window
 from dfs.master.state.queries.listings import list_directory, stat_path
 from dfs.net import messages as m
 from dfs.net import parts
 from dfs.paths import join
-from dfs.rules.feature_level import LEVEL, LEVEL_ATTRIBUTES, LEVEL_FIRST, LEVEL_HOLES, LEVEL_PRESERVING_COPIES
+from dfs.rules.feature_level import LEVEL
 from dfs.rules.ids import ChunkHandle, ServerId, SessionId
 from tests.support.models.naive_attributes import PRESENT, NaiveAttributes
 from tests.support.models.naive_snapshots import NaiveWholeState

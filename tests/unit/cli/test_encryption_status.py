@@ -7,8 +7,8 @@ import msgspec
 from click.testing import Result
 
 from dfs.errors import ConnectionFailed
+from dfs.master.state.levels import LEVEL_TLS
 from dfs.net.messages import TransportStatus
-from dfs.rules.feature_level import LEVEL_TLS
 from dfs.testing.memory_client import MemoryClient
 
 Run = Callable[..., Result]

@@ -13,13 +13,14 @@ import pytest
 from dfs import errors, paths
 from dfs.client import VersioningState
 from dfs.client.namespace import core_of
+from dfs.master.state.levels import LEVEL_VERSIONS
 from dfs.master.state.queries import past
 from dfs.master.state.tree.nodes import Directory
 from dfs.master.state.versions import spans, sweeps
 from dfs.net import messages as m
 from dfs.net.directory_keys import IMPLICIT
 from dfs.net.parts import NewAttributes
-from dfs.rules.feature_level import LEVEL, LEVEL_VERSIONS
+from dfs.rules.feature_level import LEVEL
 from tests.support.in_process.timed_cluster import TimedCluster
 from tests.support.tiers import sampled
 

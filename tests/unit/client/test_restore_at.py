@@ -12,10 +12,10 @@ from dfs.client import DefaultRetention, LockMode, VersioningState
 from dfs.client.namespace import core_of
 from dfs.client.versioning import sources, tree_restore
 from dfs.errors import Conflict, NotFound
+from dfs.master.state.levels import LEVEL_VERSIONS
 from dfs.master.state.versions import spans
 from dfs.net import messages as m
 from dfs.net.parts import NewAttributes
-from dfs.rules.feature_level import LEVEL_VERSIONS
 from tests.support.in_process.commands import Dfs
 from tests.support.in_process.timed_cluster import TimedCluster
 

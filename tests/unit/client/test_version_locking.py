@@ -7,9 +7,10 @@ import pytest
 from dfs.client import DefaultRetention, DfsClient, LockMode, VersioningState, VersionLock
 from dfs.client.rpc.connections import ClusterAccess
 from dfs.client.versioning import locks
+from dfs.master.state.levels import LEVEL_VERSIONS
 from dfs.net.messages import DAY_MS
 from dfs.net.stamps import stamp_of
-from dfs.rules.feature_level import LEVEL, LEVEL_VERSIONS
+from dfs.rules.feature_level import LEVEL
 from dfs.runtime.clock import SYSTEM_CLOCK
 from tests.support.in_process.commands import Dfs, cluster_at_level
 

@@ -6,10 +6,11 @@ from dfs.cli.context import Cli
 from dfs.cli.group import cli
 from dfs.master.state.clients.sessions import IDLE_KEPT_MS, SessionTable
 from dfs.master.state.commands import RaiseLevel
+from dfs.master.state.levels import LEVEL_VERSIONS
 from dfs.master.state.queries import limits
 from dfs.net import messages as m
 from dfs.net.parts import SIZE_TOTAL_MAX, NewExtent
-from dfs.rules.feature_level import LEVEL, LEVEL_VERSIONS
+from dfs.rules.feature_level import LEVEL
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.in_process.keys import World
 from tests.support.in_process.single_master import Master

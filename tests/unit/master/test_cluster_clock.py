@@ -7,6 +7,7 @@ import pytest
 
 from dfs.master import cluster_clock
 from dfs.master.cluster_clock import ALONE_AFTER_S, MEMORY_S, TOLERANCE_MS, ClusterClock, bounds_of
+from dfs.master.state.levels import LEVEL_FIRST
 from dfs.net.messages import (
     Delete,
     GetClusterStatus,
@@ -23,7 +24,6 @@ from dfs.net.messages import (
 )
 from dfs.net.parts import DiskReport
 from dfs.net.security.auth import Rights, check_token
-from dfs.rules.feature_level import LEVEL_FIRST
 from dfs.testing.clock import FakeClock
 from tests.support.in_process.healing import run
 from tests.support.in_process.masters import FakeChunkServer, MasterTrio, tasks_of

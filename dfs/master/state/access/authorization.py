@@ -13,6 +13,7 @@ from dfs.master.state.access import append_only
 from dfs.master.state.access.key_attributes import restricted
 from dfs.master.state.clients.keys import KEY_SHARE, KeyTable, is_crowded
 from dfs.master.state.commands import BeginTail
+from dfs.master.state.levels import LEVEL_EFFECTS, LEVEL_KEY_LIMITS
 from dfs.master.state.operations.declarations import OPERATIONS
 from dfs.master.state.operations.request_paths import followed, takes_inode_paths
 from dfs.master.state.operations.rights import APPEND, LIST, WRITE, Attempt, Need, Rights, needs_secret
@@ -24,7 +25,6 @@ from dfs.net import messages as m
 from dfs.net.security.caller import Caller
 from dfs.net.stamps import HISTORY_MARK
 from dfs.paths import INODE_MARK, SNAPSHOTS_MARK, is_below, shown, split, split_inode
-from dfs.rules.feature_level import LEVEL_EFFECTS, LEVEL_KEY_LIMITS
 
 KEY_TAILS_MAX: Final = OPEN_TAILS_MAX // KEY_SHARE
 

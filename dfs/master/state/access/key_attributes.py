@@ -16,6 +16,7 @@ from dfs.errors import AccessDenied
 from dfs.master.state.handlers import tree_steps
 from dfs.master.state.handlers.batch_commands import files_reply
 from dfs.master.state.handlers.tree_commands import check_copied_links, check_subtree
+from dfs.master.state.levels import LEVEL_WHITEOUTS
 from dfs.master.state.operations.declarations import COMMANDS, Change
 from dfs.master.state.operations.effects import find
 from dfs.master.state.parts import StateParts
@@ -28,7 +29,6 @@ from dfs.net.attributes import CAPABILITY, SET_IDS, WHITEOUT_MODE, Attributes, i
 from dfs.net.parts import CONTENT_XATTRS, DEVICE_XATTR, NewAttributes, PackedFile
 from dfs.paths import shown
 from dfs.rules import acl
-from dfs.rules.feature_level import LEVEL_WHITEOUTS
 
 _ACLS: Final = (acl.ACCESS, acl.DEFAULT)
 _DEVICES: Final = (stat.S_IFCHR, stat.S_IFBLK)

@@ -21,11 +21,12 @@ from dfs.errors import DfsError, StorageCorrupt, VersionMismatch
 from dfs.master.state.checkpoint.rows import End, ExactInodeNodes, InodeNodes, Nodes, Start
 from dfs.master.state.checkpoint.trees import NODE_PIECES, TreeLoader, node_piece, node_rows
 from dfs.master.state.commands import UPGRADE, refuse_unknown
+from dfs.master.state.levels import LEVEL_FIRST, LEVEL_INODES
 from dfs.master.state.parts import BOUND_TABLES, TABLES, TREES, StateParts
 from dfs.master.state.progress import Progress
 from dfs.master.state.table import BoundTable, Piece, require
 from dfs.master.state.tree.nodes import Directory
-from dfs.rules.feature_level import LEVEL, LEVEL_FIRST, LEVEL_INODES
+from dfs.rules.feature_level import LEVEL
 from dfs.rules.grouping import filled
 
 PIECE_SIZE = 256 * 1024  # a piece ends once it reaches this many bytes; one row (a file's extents) can add 7 MiB

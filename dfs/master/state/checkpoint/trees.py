@@ -21,13 +21,13 @@ from dfs.master.state.checkpoint.rows import (
 from dfs.master.state.checkpoint.shared_runs import RunDecoder, RunEncoder
 from dfs.master.state.content import extents
 from dfs.master.state.content.chunkmap import FREE_STEP_MAX
+from dfs.master.state.levels import LEVEL_ATTRIBUTES, LEVEL_INODES
 from dfs.master.state.parts import StateParts
 from dfs.master.state.table import require
 from dfs.master.state.tree.nodes import NANOSECONDS, Directory, File, Node, account, account_files, time_us
 from dfs.master.state.tree.sharing import share
 from dfs.net.attributes import DIRECTORY_MODE, FILE_MODE, make_attributes, xattrs_size
 from dfs.paths import check_name
-from dfs.rules.feature_level import LEVEL_ATTRIBUTES, LEVEL_INODES
 from dfs.rules.ids import ID_SIZE
 
 type AnyNodeRow = NodeRow | FullNodeRow

@@ -23,10 +23,10 @@ import msgspec
 
 from dfs.errors import Conflict, LimitExceeded
 from dfs.master.state.clients.keys import KEY_SHARE, is_crowded
+from dfs.master.state.levels import LEVEL_FIRST, LEVEL_KEY_LIMITS
 from dfs.master.state.table import UNCHANGED, Table, hex_field, require
 from dfs.net.lock_ranges import Lock, LockKey, first_conflict, with_lock, without_range
 from dfs.net.messages import HOLDER_LEASE_MS
-from dfs.rules.feature_level import LEVEL_FIRST, LEVEL_KEY_LIMITS
 from dfs.rules.ids import ID_SIZE, id_text
 
 LOCKS_MAX: Final = 100_000  # per cluster; about 250 bytes each

@@ -21,10 +21,7 @@ import msgspec
 
 from dfs.errors import InvalidArgument, Overloaded, SessionExpired
 from dfs.master.state.clients.keys import KEY_SHARE, is_crowded
-from dfs.master.state.table import UNCHANGED, ExportField, Table, hex_field, require
-from dfs.net import messages as m
-from dfs.net.parts import CallId
-from dfs.rules.feature_level import (
+from dfs.master.state.levels import (
     LEVEL_ATTRIBUTES,
     LEVEL_FAILURE_DETAILS,
     LEVEL_FIRST,
@@ -32,6 +29,9 @@ from dfs.rules.feature_level import (
     LEVEL_KEY_LIMITS,
     LEVEL_WORKING_SETS,
 )
+from dfs.master.state.table import UNCHANGED, ExportField, Table, hex_field, require
+from dfs.net import messages as m
+from dfs.net.parts import CallId
 from dfs.rules.ids import ID_SIZE, ChunkHandle, SessionId, allocated_ms, id_text, writer_of
 
 SESSIONS_MAX = 100_000  # about 700 bytes each; each run of the command line tool is one session
@@ -219,7 +219,7 @@ def _require_capacity(session: Session, call: CallId, size_of: Callable[[bytes],
 def _size_of(result: bytes) -> int:
     """Return the nominal size of a result, which does not depend on a release's error text or reply fields.
 
-    Feature level 1 uses the real size instead, so its error text is frozen (dfs.master.state.legacy.level1_errors).
+    Feature level 1 uses the real size instead, so its error text is frozen (old_formats/level1_errors.py).
     """
     if result.startswith(_FILES):
         return _RESULT_SIZE * m.COMMIT_FILES_MAX

@@ -4,8 +4,8 @@ from typing import Final, Protocol
 
 import msgspec
 
+from dfs.master.state.levels import LEVEL_ATTRIBUTES
 from dfs.master.state.table import UNCHANGED, Table, require
-from dfs.rules.feature_level import LEVEL_ATTRIBUTES
 
 
 class ClockOwner(Protocol):

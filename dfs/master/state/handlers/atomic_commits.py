@@ -16,6 +16,7 @@ from dfs.master.state.handlers.content_commands import (
 )
 from dfs.master.state.handlers.new_content import check_content
 from dfs.master.state.handlers.tree_commands import modification_us
+from dfs.master.state.levels import LEVEL_TRANSACTIONS
 from dfs.master.state.operations.declarations import Change, mutation
 from dfs.master.state.operations.lookups import follow
 from dfs.master.state.operations.rights import Rights
@@ -25,7 +26,6 @@ from dfs.master.state.tree.quotas import Growth, growths
 from dfs.master.state.versions.rule import Effect
 from dfs.net import messages as m
 from dfs.paths import join, shown
-from dfs.rules.feature_level import LEVEL_TRANSACTIONS
 
 
 @mutation(

@@ -14,6 +14,7 @@ from dfs.master.state import error_texts
 from dfs.master.state.content import extents
 from dfs.master.state.handlers.tree_commands import existing, modification_us, require_expected, rest_ns, stat_reply
 from dfs.master.state.implicit_directories import without_implicit
+from dfs.master.state.levels import LEVEL_ATTRIBUTES, LEVEL_EMPTIED_DIRECTORIES
 from dfs.master.state.operations import effects
 from dfs.master.state.operations.declarations import Change, mutation
 from dfs.master.state.operations.lookups import follow
@@ -38,7 +39,7 @@ from dfs.net.parts import TIME_NOW, NewAttributes
 from dfs.net.stamps import stored_stamp
 from dfs.paths import shown
 from dfs.rules import acl
-from dfs.rules.feature_level import LEVEL_ATTRIBUTES, LEVEL_EMPTIED_DIRECTORIES, LEVEL_SET_ID_BITS
+from dfs.rules.feature_level import LEVEL_SET_ID_BITS
 from dfs.rules.inheritance import without_set_ids
 
 _TYPES: Final = (stat.S_IFREG, stat.S_IFLNK, stat.S_IFIFO, stat.S_IFSOCK, stat.S_IFCHR, stat.S_IFBLK)

@@ -16,10 +16,10 @@ from dfs.master.state.commands import (
     StageBackup,
     UnpinExports,
 )
+from dfs.master.state.levels import LEVEL_BACKUPS, LEVEL_KEPT_COPIES
 from dfs.master.state.operations.declarations import leader_command
 from dfs.master.state.parts import StateParts
 from dfs.net import messages as m
-from dfs.rules.feature_level import LEVEL_BACKUPS, LEVEL_KEPT_COPIES
 from dfs.rules.ids import ChunkHandle, ServerId
 
 

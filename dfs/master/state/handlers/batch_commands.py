@@ -6,6 +6,7 @@ from dfs.errors import LimitExceeded
 from dfs.master.state import error_texts
 from dfs.master.state.handlers.atomic_commits import commit_together  # noqa: F401 - release 0.4 defines it here
 from dfs.master.state.handlers.content_commands import commit_many, needs_to_commit_many
+from dfs.master.state.levels import LEVEL_BATCHES
 from dfs.master.state.operations.declarations import Change, mutation
 from dfs.master.state.operations.lookups import follow
 from dfs.master.state.operations.rights import Rights
@@ -14,7 +15,6 @@ from dfs.master.state.queries.statuses import status_of
 from dfs.master.state.versions.rule import Effect
 from dfs.net import messages as m
 from dfs.net.parts import FileFailure
-from dfs.rules.feature_level import LEVEL_BATCHES
 
 
 @mutation(

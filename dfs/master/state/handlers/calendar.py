@@ -14,11 +14,11 @@ that it has cached with a ctime in the future.
 from dfs.errors import InvalidArgument
 from dfs.master.state.cluster.schedules import Schedule
 from dfs.master.state.commands import SetCalendar
+from dfs.master.state.levels import LEVEL_CLOCK_RESET
 from dfs.master.state.operations.declarations import Change, leader_command
 from dfs.master.state.parts import StateParts
 from dfs.net import messages as m
 from dfs.paths import ROOT
-from dfs.rules.feature_level import LEVEL_CLOCK_RESET
 from dfs.rules.formatting import rough_duration
 
 TOLERANCE_MS = 5_000  # a calendar time that is no further ahead is not reset

@@ -27,7 +27,16 @@ from dfs.master.state.handlers.new_content import (
 from dfs.master.state.handlers.preconditions import require_revision
 from dfs.master.state.handlers.tree_commands import check_subtree, existing, modification_us, rest_ns, stat_reply
 from dfs.master.state.implicit_directories import mark_implicit, require_root
-from dfs.master.state.legacy.level1_errors import stored_text
+from dfs.master.state.levels import (
+    LEVEL_ATTRIBUTES,
+    LEVEL_EDITS,
+    LEVEL_FIRST,
+    LEVEL_LATER_VERSIONS,
+    LEVEL_OBJECT_LINKS,
+    LEVEL_OBJECTS,
+    LEVEL_VERSIONS,
+)
+from dfs.master.state.old_formats.level1_errors import stored_text
 from dfs.master.state.operations import effects
 from dfs.master.state.operations.declarations import Change, Since, mutation
 from dfs.master.state.operations.lookups import follow
@@ -45,15 +54,6 @@ from dfs.net import messages as m
 from dfs.net.attributes import Attributes, changed, new_file, umask_of, with_replication, without_content_xattrs
 from dfs.net.parts import FileFailure, NewAttributes, PackedFile
 from dfs.paths import INODE_MARK, is_below, shown
-from dfs.rules.feature_level import (
-    LEVEL_ATTRIBUTES,
-    LEVEL_EDITS,
-    LEVEL_FIRST,
-    LEVEL_LATER_VERSIONS,
-    LEVEL_OBJECT_LINKS,
-    LEVEL_OBJECTS,
-    LEVEL_VERSIONS,
-)
 from dfs.rules.ids import ID_SIZE
 from dfs.rules.inheritance import without_set_ids
 

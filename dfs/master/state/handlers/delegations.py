@@ -9,6 +9,7 @@ from dfs.errors import Fenced, FileLocked, InvalidArgument
 from dfs.master.state.clients.locks import DELEGATED
 from dfs.master.state.commands import RevokeDelegations
 from dfs.master.state.handlers.lock_commands import checked
+from dfs.master.state.levels import LEVEL_DELEGATIONS, LEVEL_LOCK_RETENTION
 from dfs.master.state.operations import identities
 from dfs.master.state.operations.declarations import leader_command, mutation
 from dfs.master.state.operations.rights import ANY, APPEND, READ, on_root
@@ -16,7 +17,6 @@ from dfs.master.state.parts import StateParts
 from dfs.net import messages as m
 from dfs.net.lock_ranges import Lock, LockKey, first_conflict, with_lock
 from dfs.net.parts import LOCK_END, FileLock
-from dfs.rules.feature_level import LEVEL_DELEGATIONS, LEVEL_LOCK_RETENTION
 from dfs.rules.ids import ID_SIZE
 
 

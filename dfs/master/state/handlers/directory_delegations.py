@@ -6,6 +6,7 @@ from dfs.errors import Conflict, Fenced, InvalidArgument
 from dfs.master.state.clients.delegates import Delegate
 from dfs.master.state.clients.working_sets import DIRECTORIES_MAX, WorkingSet
 from dfs.master.state.commands import NarrowDirectories, RevokeDirectories
+from dfs.master.state.levels import LEVEL_WORKING_SETS, LEVEL_WRITE_BACK
 from dfs.master.state.operations import identities
 from dfs.master.state.operations.declarations import Since, leader_command, mutation
 from dfs.master.state.operations.lookups import no_follow
@@ -14,7 +15,6 @@ from dfs.master.state.parts import NODES_MAX, StateParts
 from dfs.master.state.tree.nodes import Directory
 from dfs.net import messages as m
 from dfs.paths import ROOT, is_below, shown
-from dfs.rules.feature_level import LEVEL_WORKING_SETS, LEVEL_WRITE_BACK
 from dfs.rules.ids import ID_SIZE
 
 ALLOWED_NAMES_MAX: Final = 2048

@@ -25,6 +25,15 @@ from dfs.master.state.handlers.content_commands import (
 from dfs.master.state.handlers.new_content import add_chunks, add_unreferenced, check_content, pack_new
 from dfs.master.state.handlers.preconditions import require_revision
 from dfs.master.state.handlers.tree_commands import require_expected, stat_reply
+from dfs.master.state.levels import (
+    LEVEL_ATTRIBUTES,
+    LEVEL_EDITS,
+    LEVEL_FIRST,
+    LEVEL_HOLES,
+    LEVEL_ID_SKIPS,
+    LEVEL_KEPT_RANGES,
+    LEVEL_LATER_VERSIONS,
+)
 from dfs.master.state.operations import effects
 from dfs.master.state.operations.declarations import Change, Since, mutation
 from dfs.master.state.operations.lookups import follow
@@ -40,15 +49,6 @@ from dfs.master.state.versions.rule import Effect
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, KEPT_EXTENTS_MAX, KEPT_NUMBER, NewExtent
 from dfs.paths import shown
-from dfs.rules.feature_level import (
-    LEVEL_ATTRIBUTES,
-    LEVEL_EDITS,
-    LEVEL_FIRST,
-    LEVEL_HOLES,
-    LEVEL_ID_SKIPS,
-    LEVEL_KEPT_RANGES,
-    LEVEL_LATER_VERSIONS,
-)
 
 
 def _write(

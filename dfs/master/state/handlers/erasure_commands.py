@@ -12,6 +12,7 @@ from dfs.master.state.cluster.erasure_policies import POLICIES_MAX, Policy
 from dfs.master.state.commands import ExpandMembers, FormGroups, MoveHomes, NewGroup
 from dfs.master.state.handlers.history_commands import count_change
 from dfs.master.state.handlers.new_content import add_unreferenced, check_content
+from dfs.master.state.levels import LEVEL_CODED_COPIES, LEVEL_ERASURE
 from dfs.master.state.operations.declarations import leader_command, mutation
 from dfs.master.state.operations.lookups import LITERAL, follow
 from dfs.master.state.operations.rights import NODE_ONLY
@@ -23,7 +24,6 @@ from dfs.net import messages as m
 from dfs.net.parts import NewChunk, NewExtent
 from dfs.paths import shown
 from dfs.rules.erasure import Code
-from dfs.rules.feature_level import LEVEL_CODED_COPIES, LEVEL_ERASURE
 from dfs.rules.ids import ChunkHandle, id_text
 
 AFTER_MAX_DAYS: Final = 3650

@@ -5,13 +5,13 @@ from dfs.master.state.clients.sessions import WRITER_ID_MAX
 from dfs.master.state.cluster.history import EPOCH_ID_MAX
 from dfs.master.state.cluster.lineage import FLOOR_MAX, SKIP_MAX, SKIP_MIN, SKIPPED_MAX
 from dfs.master.state.commands import AddMark, ClearRollback, RecordRollback, SkipIdentifiers
+from dfs.master.state.levels import LEVEL_EMPTY_STARTS, LEVEL_HISTORY, LEVEL_ID_SKIPS
 from dfs.master.state.operations.declarations import leader_command
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.lineage import gaps_of
 from dfs.master.state.table import IncarnationEnd, MetadataRestore, Rollback
 from dfs.master.state.tree.namespace import FIRST_ID
 from dfs.net import messages as m
-from dfs.rules.feature_level import LEVEL_EMPTY_STARTS, LEVEL_HISTORY, LEVEL_ID_SKIPS
 
 
 @leader_command(AddMark, since=LEVEL_HISTORY, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False)

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from dfs.errors import AlreadyExists, InvalidArgument, LimitExceeded, NotADirectory, NotFound
 from dfs.master.state.clients.keys import FIRST_GENERATION
 from dfs.master.state.handlers.tree_commands import make_directory
+from dfs.master.state.levels import LEVEL_ENABLED_KEYS, LEVEL_KEYS, LEVEL_VERSIONS
 from dfs.master.state.operations.declarations import Change, mutation
 from dfs.master.state.operations.lookups import follow
 from dfs.master.state.operations.rights import NODE_ONLY
@@ -20,7 +21,6 @@ from dfs.net.attributes import creator_of
 from dfs.net.parts import NewAttributes
 from dfs.net.security.access_key import GENERATION_MAX, KEY_ID_SIZE, SECRET_NUMBER_MAX, check_key_name
 from dfs.paths import shown
-from dfs.rules.feature_level import LEVEL_ENABLED_KEYS, LEVEL_KEYS, LEVEL_VERSIONS
 
 _ALL_RIGHTS: Final = sum(m.KeyRights)
 

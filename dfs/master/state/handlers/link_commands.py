@@ -21,6 +21,7 @@ from dfs.master.state.handlers.tree_commands import (
     rest_ns,
     stat_reply,
 )
+from dfs.master.state.levels import LEVEL_INODES, LEVEL_LOCK_RETENTION, LEVEL_VERSIONED_LINKS
 from dfs.master.state.operations import effects
 from dfs.master.state.operations.declarations import Change, leader_command, mutation
 from dfs.master.state.operations.lookups import follow, no_follow
@@ -35,7 +36,6 @@ from dfs.master.state.versions.rule import Effect
 from dfs.net import messages as m
 from dfs.net.attributes import new_file
 from dfs.paths import is_below, join, shown
-from dfs.rules.feature_level import LEVEL_INODES, LEVEL_LOCK_RETENTION, LEVEL_VERSIONED_LINKS
 
 _ASIDE = "/\0exchange"  # a path that nothing has, for swapping the keys of the snapshot and quota tables
 

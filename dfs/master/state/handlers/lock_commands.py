@@ -5,6 +5,7 @@ Each handler validates first and then modifies the state, so a handler that rais
 
 from dfs.errors import InvalidArgument, Overloaded
 from dfs.master.state.commands import ExpireLocks
+from dfs.master.state.levels import LEVEL_LOCK_QUEUES, LEVEL_LOCK_RETENTION, LEVEL_LOCKS
 from dfs.master.state.operations import identities
 from dfs.master.state.operations.declarations import Since, leader_command, mutation
 from dfs.master.state.operations.rights import ANY, Rights, needs_to_lock, on_root
@@ -12,7 +13,6 @@ from dfs.master.state.parts import StateParts
 from dfs.net import messages as m
 from dfs.net.lock_ranges import Lock, LockKey
 from dfs.net.parts import LOCK_END, FileLock
-from dfs.rules.feature_level import LEVEL_LOCK_QUEUES, LEVEL_LOCK_RETENTION, LEVEL_LOCKS
 from dfs.rules.ids import ID_SIZE
 
 OWNER_MAX = (1 << 64) - 1

@@ -13,6 +13,7 @@ from dfs.master.state.handlers.mirror_editor import Editor
 from dfs.master.state.handlers.mirror_histories import owns_roots, roots_to_mirror
 from dfs.master.state.handlers.new_content import check_content, require_unreserved
 from dfs.master.state.handlers.snapshot_commands import add_snapshot, check_new_snapshot, drop_snapshot, live_directory
+from dfs.master.state.levels import LEVEL_MIRRORS, LEVEL_PULL_NOTES, LEVEL_VERSIONS
 from dfs.master.state.operations.declarations import Change, Since, mutation
 from dfs.master.state.operations.lookups import follow
 from dfs.master.state.operations.rights import NODE_ONLY
@@ -23,7 +24,6 @@ from dfs.master.state.tree.snapshots import SnapshotDirectory
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, KEPT_NUMBER, FileFailure, NewExtent
 from dfs.paths import shown
-from dfs.rules.feature_level import LEVEL_MIRRORS, LEVEL_PULL_NOTES, LEVEL_VERSIONS
 
 
 @mutation(

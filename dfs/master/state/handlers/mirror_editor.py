@@ -19,6 +19,7 @@ from dfs.master.state.content.extents import Packable
 from dfs.master.state.handlers import link_commands, mirror_histories, tree_commands
 from dfs.master.state.handlers.attribute_commands import check_type
 from dfs.master.state.handlers.content_commands import require_extents
+from dfs.master.state.levels import LEVEL_PULL_NOTES
 from dfs.master.state.parts import StateParts
 from dfs.master.state.tree.detached import is_detached
 from dfs.master.state.tree.link_batch import LinkBatch
@@ -30,7 +31,6 @@ from dfs.net.attributes import Attributes, changed, make_attributes, with_stamp,
 from dfs.net.parts import KEPT_NUMBER, TRUSTED_XATTRS, NewAttributes
 from dfs.net.stamps import HISTORY, STAMP_XATTR, stored_stamp
 from dfs.paths import shown
-from dfs.rules.feature_level import LEVEL_PULL_NOTES
 
 _SAVED_NAME: Final = f"{m.LOCAL_CHANGES}YYYYMMDD-HHMMSS.mmm"
 _IN_HISTORIES: Final = (m.PullAction.DIRECTORY, m.PullAction.FILE, m.PullAction.REMOVE)  # no links and no moves

@@ -10,13 +10,13 @@ from dfs.master.state.content import extents as packing
 from dfs.master.state.content.chunkmap import CHUNK_LENGTH_MAX
 from dfs.master.state.content.extents import Packable
 from dfs.master.state.content.inline import MEMORY_MAX
+from dfs.master.state.levels import LEVEL_HOLES, LEVEL_ID_SKIPS
 from dfs.master.state.parts import StateParts
 from dfs.master.state.tree.nodes import stored_size_of
 from dfs.master.state.tree.quotas import Growth, growths
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, SIZE_TOTAL_MAX, NewChunk, NewExtent
 from dfs.paths import ROOT
-from dfs.rules.feature_level import LEVEL_HOLES, LEVEL_ID_SKIPS
 from dfs.rules.ids import ID_SIZE, ChunkHandle, ServerId, allocated_ms, id_text
 from dfs.rules.small_data import INLINE_ACCEPTED_SIZE_MAX
 

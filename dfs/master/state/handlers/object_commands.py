@@ -23,6 +23,13 @@ from dfs.master.state.handlers.content_commands import (
 )
 from dfs.master.state.handlers.tree_commands import existing, modification_us, require_expected, rest_ns
 from dfs.master.state.implicit_directories import Pruner, is_key, mark_implicit, require_root, with_implicit
+from dfs.master.state.levels import (
+    LEVEL_EMPTIED_DIRECTORIES,
+    LEVEL_EXPIRY,
+    LEVEL_HIDDEN_UPLOADS,
+    LEVEL_OBJECTS,
+    LEVEL_VERSIONS,
+)
 from dfs.master.state.operations import effects
 from dfs.master.state.operations.declarations import Change, Since, mutation
 from dfs.master.state.operations.lookups import LITERAL, LITERAL_OR_EMPTY
@@ -39,13 +46,6 @@ from dfs.net.attributes import changed
 from dfs.net.directory_keys import is_stored
 from dfs.net.parts import CONTENT_XATTRS, FileFailure, NewAttributes
 from dfs.paths import is_below, join, parent, shown, split
-from dfs.rules.feature_level import (
-    LEVEL_EMPTIED_DIRECTORIES,
-    LEVEL_EXPIRY,
-    LEVEL_HIDDEN_UPLOADS,
-    LEVEL_OBJECTS,
-    LEVEL_VERSIONS,
-)
 from dfs.rules.partial_names import is_saved_upload
 
 COMPOSE_EXTENTS_MAX = 100_000  # extents that one command copies, not counting shared pages; takes about 0.3 s

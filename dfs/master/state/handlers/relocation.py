@@ -19,6 +19,7 @@ from dfs.master.state.content.extent_tree import Piece
 from dfs.master.state.content.extents import HOLE, Packable
 from dfs.master.state.handlers.history_commands import count_change
 from dfs.master.state.handlers.new_content import add_unreferenced, check_content
+from dfs.master.state.levels import LEVEL_ANY_SNAPSHOT, LEVEL_COMPACTION
 from dfs.master.state.operations.declarations import leader_command
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.files import is_held
@@ -26,7 +27,6 @@ from dfs.master.state.tree.detached import components, is_detached
 from dfs.master.state.tree.nodes import File, Node, node_below
 from dfs.net import messages as m
 from dfs.net.parts import NewChunk, NewExtent, Part
-from dfs.rules.feature_level import LEVEL_ANY_SNAPSHOT, LEVEL_COMPACTION
 from dfs.rules.ids import ChunkHandle, id_text
 
 WORK_MAX: Final = 16_384  # extents and snapshots that one command examines; a later survey finds what it skipped
@@ -58,7 +58,7 @@ class RelocateExtents(m.Message, frozen=True, array_like=True):
 
     One chunk may take several commands. `is_new` is true until one of them has changed a file, which adds the chunk.
     After that the chunk must still be in use, because its replicas may be deleted as soon as it is not. With
-    `is_background`, held files are skipped (dfs.master.state.legacy.holds).
+    `is_background`, held files are skipped (dfs.master.state.old_formats.holds).
     """
 
     chunk: NewChunk

@@ -13,6 +13,7 @@ from typing import Final
 from dfs.errors import DfsError, InvalidArgument, ReadOnly
 from dfs.master.state.content import extents
 from dfs.master.state.handlers import content_commands, tree_steps
+from dfs.master.state.levels import LEVEL_RETAINED_REPLICAS
 from dfs.master.state.operations.declarations import mutation
 from dfs.master.state.operations.lookups import follow
 from dfs.master.state.operations.rights import NODE_ONLY
@@ -25,7 +26,6 @@ from dfs.master.state.tree.trash import Trashed
 from dfs.master.state.tree.unlinked import Unlinked
 from dfs.net import messages as m
 from dfs.paths import INODE_MARK, ROOT, is_below, shown
-from dfs.rules.feature_level import LEVEL_RETAINED_REPLICAS
 
 # A step has `STEP_MAX` times `_CHANGE_COST` units of work. Reading an entry takes one unit.
 _CHANGE_COST: Final = 32  # of changing a file

@@ -13,6 +13,7 @@ from itertools import count
 from dfs.errors import InvalidArgument, LimitExceeded, TailOpen
 from dfs.master.state.cluster.schedules import SCHEDULES_MAX, Schedule
 from dfs.master.state.handlers.snapshot_commands import add_snapshot, check_new_snapshot, drop_snapshot, live_directory
+from dfs.master.state.levels import LEVEL_INTERVALS, LEVEL_SCHEDULES
 from dfs.master.state.operations.declarations import Change, leader_command, mutation
 from dfs.master.state.operations.lookups import follow
 from dfs.master.state.operations.rights import NODE_ONLY
@@ -20,7 +21,6 @@ from dfs.master.state.parts import StateParts
 from dfs.master.state.tree.detached import is_detached
 from dfs.net import messages as m
 from dfs.paths import SNAPSHOTS, is_below, join, shown
-from dfs.rules.feature_level import LEVEL_INTERVALS, LEVEL_SCHEDULES
 
 
 @m.message(0x0850)

@@ -12,12 +12,7 @@ from dfs.master.state.cluster.backups import Pin
 from dfs.master.state.handlers.backup_commands import pin_export, record_collection, record_losses
 from dfs.master.state.handlers.content_commands import check_replication
 from dfs.master.state.handlers.legacy.hold_commands import hold_all
-from dfs.master.state.operations.declarations import leader_command
-from dfs.master.state.parts import TIME_MAX_MS, StateParts
-from dfs.master.state.queries.groups import may_trim
-from dfs.master.state.views import RegisteredServer
-from dfs.net.messages import Done, EmptyTrashReply
-from dfs.rules.feature_level import (
+from dfs.master.state.levels import (
     LEVEL_COMPACTION,
     LEVEL_CREATED,
     LEVEL_DISKS,
@@ -31,6 +26,11 @@ from dfs.rules.feature_level import (
     LEVEL_WRITERS,
     LEVEL_YIELDING_TRASH,
 )
+from dfs.master.state.operations.declarations import leader_command
+from dfs.master.state.parts import TIME_MAX_MS, StateParts
+from dfs.master.state.queries.groups import may_trim
+from dfs.master.state.views import RegisteredServer
+from dfs.net.messages import Done, EmptyTrashReply
 from dfs.rules.ids import ServerId, id_text
 
 

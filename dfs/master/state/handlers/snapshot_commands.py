@@ -23,6 +23,7 @@ from dfs.errors import (
 )
 from dfs.master.state import error_texts
 from dfs.master.state.handlers.tree_commands import stat_reply
+from dfs.master.state.levels import LEVEL_ANY_SNAPSHOT, LEVEL_FIRST, LEVEL_INODES, LEVEL_NAMES, LEVEL_PULL_NOTES
 from dfs.master.state.operations.declarations import Change, mutation
 from dfs.master.state.operations.lookups import follow
 from dfs.master.state.operations.rights import NODE_ONLY
@@ -41,14 +42,7 @@ from dfs.net import messages as m
 from dfs.net.attributes import with_bucket_settings, with_stamps_of
 from dfs.net.parts import SIZE_TOTAL_MAX
 from dfs.paths import SNAPSHOTS, check_name, join, overlap, shown, split
-from dfs.rules.feature_level import (
-    LEVEL_ANY_SNAPSHOT,
-    LEVEL_FIRST,
-    LEVEL_INODES,
-    LEVEL_NAMES,
-    LEVEL_PULL_NOTES,
-    LEVEL_SAFE_RESTORES,
-)
+from dfs.rules.feature_level import LEVEL_SAFE_RESTORES
 
 
 def _snapshot_path(command: m.CreateSnapshot | m.RemoveSnapshot) -> Sequence[str]:

@@ -13,6 +13,7 @@ from dfs.master.state.content.chunkmap import CHUNK_LENGTH_MAX
 from dfs.master.state.content.edits import Edit, EditKind
 from dfs.master.state.handlers.backup_commands import record_empty_seal
 from dfs.master.state.handlers.content_commands import clear_set_ids
+from dfs.master.state.levels import LEVEL_DISKS, LEVEL_FIRST, LEVEL_ID_SKIPS, LEVEL_INODES
 from dfs.master.state.operations.declarations import Change, leader_command
 from dfs.master.state.operations.version_effects import Effects
 from dfs.master.state.parts import StateParts
@@ -25,7 +26,6 @@ from dfs.net.attributes import new_file
 from dfs.net.messages import REPLICATION_MAX, Done
 from dfs.net.parts import NewAttributes
 from dfs.paths import shown
-from dfs.rules.feature_level import LEVEL_DISKS, LEVEL_FIRST, LEVEL_ID_SKIPS, LEVEL_INODES
 from dfs.rules.ids import ID_SIZE, allocated_ms, id_text
 
 TOUCH_LAG_MS = 15_000  # how far a writer's own mtime update may precede the leader's report of the last record

@@ -9,6 +9,19 @@ from dfs import errors
 from dfs.master.state import error_texts
 from dfs.master.state.content import extents
 from dfs.master.state.file_extents import has_revision
+from dfs.master.state.levels import (
+    LEVEL_ANY_SNAPSHOT,
+    LEVEL_ATTRIBUTES,
+    LEVEL_EARLY_TIMES,
+    LEVEL_EMPTY_TARGETS,
+    LEVEL_EXPIRY,
+    LEVEL_FIRST,
+    LEVEL_INODES,
+    LEVEL_NAMES,
+    LEVEL_PRESERVING_COPIES,
+    LEVEL_WHITEOUTS,
+    LEVEL_YIELDING_DELETES,
+)
 from dfs.master.state.operations import effects, identities
 from dfs.master.state.operations.declarations import Change, Since, mutation
 from dfs.master.state.operations.lookups import follow, no_follow
@@ -50,21 +63,7 @@ from dfs.net.attributes import (
 from dfs.net.parts import TIME_MS_MIN, TIME_NOW, Kind, NewAttributes, saturated, split_time
 from dfs.net.security.access_key import check_key_name
 from dfs.paths import ROOT, SNAPSHOTS, basename, join, parent, shown, split
-from dfs.rules.feature_level import (
-    LEVEL_ANY_SNAPSHOT,
-    LEVEL_ATTRIBUTES,
-    LEVEL_EARLY_TIMES,
-    LEVEL_EMPTY_TARGETS,
-    LEVEL_EXPIRY,
-    LEVEL_FIRST,
-    LEVEL_INODES,
-    LEVEL_NAMES,
-    LEVEL_PRESERVING_COPIES,
-    LEVEL_PRIVATE_COPIES,
-    LEVEL_TRASHED_DIRECTORIES,
-    LEVEL_WHITEOUTS,
-    LEVEL_YIELDING_DELETES,
-)
+from dfs.rules.feature_level import LEVEL_PRIVATE_COPIES, LEVEL_TRASHED_DIRECTORIES
 
 EMPTY_TRASH_MAX = 1_000  # entries released per EmptyTrash command
 

@@ -13,6 +13,7 @@ from dfs.master.state import error_texts
 from dfs.master.state.content import extents
 from dfs.master.state.handlers import content_commands
 from dfs.master.state.handlers.tree_commands import check_copied_links, copier_for, require_expected
+from dfs.master.state.levels import LEVEL_PRESERVING_COPIES, LEVEL_RETAINED_REPLICAS, LEVEL_TREE_STEPS
 from dfs.master.state.operations.declarations import Change, Since, mutation
 from dfs.master.state.operations.lookups import follow, no_follow
 from dfs.master.state.operations.rights import APPEND, LIST, READ, WRITE, Need, Rights, on_path
@@ -27,7 +28,6 @@ from dfs.master.state.tree.quotas import Growth
 from dfs.net import messages as m
 from dfs.net.stamps import Written
 from dfs.paths import is_below, join, shown
-from dfs.rules.feature_level import LEVEL_PRESERVING_COPIES, LEVEL_RETAINED_REPLICAS, LEVEL_TREE_STEPS
 
 STEP_MAX = 2_000  # entries per command, which then takes about 0.1 s
 _EXTENTS_PER_ENTRY: Final = 16  # this many extents take as long as one entry

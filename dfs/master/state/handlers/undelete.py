@@ -8,6 +8,7 @@ from dfs import errors
 from dfs.master.state import error_texts
 from dfs.master.state.handlers.tree_commands import mark_moved, record_move, stat_reply
 from dfs.master.state.implicit_directories import mark_implicit
+from dfs.master.state.levels import LEVEL_EMPTIED_DIRECTORIES, LEVEL_EXPIRY, LEVEL_FIRST, LEVEL_INODES
 from dfs.master.state.operations.declarations import Change, mutation
 from dfs.master.state.operations.lookups import LITERAL
 from dfs.master.state.operations.rights import WRITE, on_path
@@ -27,13 +28,7 @@ from dfs.net.parts import NewAttributes
 from dfs.net.stamps import PAST_XATTR
 from dfs.paths import shown
 from dfs.rules import acl
-from dfs.rules.feature_level import (
-    LEVEL_EMPTIED_DIRECTORIES,
-    LEVEL_EXPIRY,
-    LEVEL_FIRST,
-    LEVEL_INODES,
-    LEVEL_TRASHED_DIRECTORIES,
-)
+from dfs.rules.feature_level import LEVEL_TRASHED_DIRECTORIES
 
 MERGED_MAX: Final = 10_000  # entries of a stand-in that one command examines; moving them takes about 0.2 s
 _SEARCHABLE: Final = stat.S_IXGRP | stat.S_IXOTH

@@ -14,6 +14,7 @@ from dfs import errors
 from dfs.master.state.commands import ExpireVersions
 from dfs.master.state.handlers import object_commands, tree_commands
 from dfs.master.state.implicit_directories import Pruner, mark_implicit, require_root
+from dfs.master.state.levels import LEVEL_TIMELINES, LEVEL_VERSIONS
 from dfs.master.state.operations.declarations import Change, leader_command, mutation
 from dfs.master.state.operations.lookups import LITERAL
 from dfs.master.state.operations.rights import GOVERN, LIST, WRITE, Need, Rights
@@ -31,7 +32,6 @@ from dfs.net.attributes import changed
 from dfs.net.parts import CONTENT_XATTRS, NewAttributes
 from dfs.net.stamps import NULL_ID, STAMP_XATTR, UNLOCKED, Stamp, Written, check_version_id
 from dfs.paths import check_canonical, join, parent, shown, split
-from dfs.rules.feature_level import LEVEL_TIMELINES, LEVEL_VERSIONS
 
 FORGET_STEP_MAX: Final = 200  # names per `ForgetPast`
 

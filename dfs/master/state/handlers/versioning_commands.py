@@ -4,6 +4,7 @@ from typing import Final
 
 from dfs.errors import Conflict, InvalidArgument, LimitExceeded, NotADirectory, NotPermitted
 from dfs.master.state.handlers.tree_commands import existing, require_expected
+from dfs.master.state.levels import LEVEL_CONSENT, LEVEL_VERSIONS
 from dfs.master.state.operations.declarations import Change, Since, mutation
 from dfs.master.state.operations.lookups import follow
 from dfs.master.state.operations.rights import GOVERN, LIST, READ, WRITE, Need, Rights
@@ -17,7 +18,6 @@ from dfs.net import messages as m
 from dfs.net.attributes import DIRECTORY_MODE, make_attributes, with_stamps_of
 from dfs.net.stamps import HISTORY
 from dfs.paths import join, overlap, shown
-from dfs.rules.feature_level import LEVEL_CONSENT, LEVEL_VERSIONS
 from dfs.rules.formatting import shell_quote
 
 PERIOD_MAX_MS: Final = m.DefaultRetention(years=100).duration_ms  # as in S3

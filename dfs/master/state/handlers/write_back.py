@@ -26,6 +26,7 @@ from dfs.master.state.handlers import late_changes
 from dfs.master.state.handlers.content_commands import check_replication, live_node, resolve_file, write_stored
 from dfs.master.state.handlers.directory_delegations import replenish
 from dfs.master.state.handlers.new_content import check_content, require_unreserved
+from dfs.master.state.levels import LEVEL_WORKING_SETS, LEVEL_WRITE_BACK
 from dfs.master.state.operations import identities
 from dfs.master.state.operations.declarations import COMMANDS, Handler, Since, mutation, select
 from dfs.master.state.operations.rights import APPEND, WRITE, Need, Rights
@@ -36,7 +37,6 @@ from dfs.master.state.tree.nodes import File, stored_size_of
 from dfs.net import messages as m
 from dfs.net.attributes import ID_MAX, make_attributes
 from dfs.net.parts import CallId, NewAttributes
-from dfs.rules.feature_level import LEVEL_WORKING_SETS, LEVEL_WRITE_BACK
 from dfs.rules.ids import ID_SIZE
 
 TIME_AHEAD_MAX_MS: Final = 1000  # how far the time of a change may be ahead of the cluster time

@@ -8,13 +8,13 @@ from typing import Any
 from msgspec.structs import replace
 
 from dfs.errors import AccessDenied, InvalidArgument
+from dfs.master.state.levels import LEVEL_LOCK_RETENTION
 from dfs.master.state.operations.rights import needs_secret
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.confinement import Subtree
 from dfs.net import messages as m
 from dfs.net.lock_ranges import SNAPSHOT_INODES, inode_for_key
 from dfs.paths import shown
-from dfs.rules.feature_level import LEVEL_LOCK_RETENTION
 from dfs.rules.ids import ID_SIZE
 
 

@@ -3,19 +3,18 @@
 from msgspec.structs import replace
 
 from dfs import errors
-from dfs.master.state.operations.declarations import COMMANDS, Change
-from dfs.net import messages as m
-from dfs.net.attributes import check_new, without_attributes, without_nanoseconds, without_stamps, without_umask
-from dfs.rules.feature_level import (
-    LEVEL,
+from dfs.master.state.levels import (
     LEVEL_ATTRIBUTES,
     LEVEL_DELEGATIONS,
     LEVEL_DRAFTS,
     LEVEL_FIRST,
     LEVEL_INODES,
-    LEVEL_PRIVATE_COPIES,
     LEVEL_WRITE_BACK,
 )
+from dfs.master.state.operations.declarations import COMMANDS, Change
+from dfs.net import messages as m
+from dfs.net.attributes import check_new, without_attributes, without_nanoseconds, without_stamps, without_umask
+from dfs.rules.feature_level import LEVEL, LEVEL_PRIVATE_COPIES
 
 
 def require_level(level: int, command: m.Message) -> None:

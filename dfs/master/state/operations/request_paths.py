@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 
 from dfs.errors import Conflict, LinkLoop, NotADirectory, NotFound
+from dfs.master.state.levels import LEVEL_INODES
 from dfs.master.state.operations.conflicts import recall_for
 from dfs.master.state.operations.declarations import OPERATIONS
 from dfs.master.state.operations.lookups import Lookup, is_set
@@ -22,7 +23,6 @@ from dfs.net import messages as m
 from dfs.net.parts import PackedFile
 from dfs.net.stamps import split_version
 from dfs.paths import INODE_MARK, ROOT, shown, split, split_inode
-from dfs.rules.feature_level import LEVEL_INODES
 
 
 def takes_inode_paths(message: m.Message) -> bool:

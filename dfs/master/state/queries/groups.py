@@ -3,11 +3,11 @@
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
-from dfs.master.state.legacy.racks import layout_by_labels, why_labels_are_unsafe
+from dfs.master.state.levels import LEVEL_MACHINES
+from dfs.master.state.old_formats.racks import layout_by_labels, why_labels_are_unsafe
 from dfs.master.state.parts import StateParts
 from dfs.master.state.views import ChunkView, Group
 from dfs.rules.erasure import Code
-from dfs.rules.feature_level import LEVEL_MACHINES
 from dfs.rules.ids import ChunkHandle, ServerId
 from dfs.rules.protection import domain_limit, why_unplaceable
 

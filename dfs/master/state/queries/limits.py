@@ -1,9 +1,9 @@
 """The cluster-wide limits that make writes fail in every directory."""
 
 from dfs.master.state.file_extents import EXTENTS_TOTAL_MAX
+from dfs.master.state.levels import LEVEL_FILE_SIZES
 from dfs.master.state.parts import NODES_MAX, StateParts
 from dfs.net.parts import SIZE_TOTAL_MAX
-from dfs.rules.feature_level import LEVEL_FILE_SIZES
 
 
 def reached_limits(parts: StateParts, now_ms: int) -> tuple[str, ...]:

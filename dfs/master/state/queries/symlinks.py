@@ -7,11 +7,11 @@ location in the snapshot.
 from typing import Final
 
 from dfs.errors import LinkLoop, NotFound
+from dfs.master.state.levels import LEVEL_INODES
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.confinement import OutsideRoot
 from dfs.master.state.tree.nodes import Directory, Node
 from dfs.paths import ROOT, SNAPSHOTS, decode_name, is_below, join, parent, shown
-from dfs.rules.feature_level import LEVEL_INODES
 
 LINKS_MAX: Final = 40  # per path resolution, as in Linux
 

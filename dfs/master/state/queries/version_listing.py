@@ -9,6 +9,7 @@ from itertools import groupby
 from operator import itemgetter
 
 from dfs.master.state.implicit_directories import is_key
+from dfs.master.state.levels import LEVEL_CONSENT
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.object_listing import Page, check_listing
 from dfs.master.state.queries.statuses import statuses_of
@@ -21,7 +22,6 @@ from dfs.net.attributes import xattrs_size
 from dfs.net.parts import saturated
 from dfs.net.stamps import HISTORY_MARK, NULL_ID, check_version_id
 from dfs.paths import NAME_SIZE_MAX, split
-from dfs.rules.feature_level import LEVEL_CONSENT
 from dfs.rules.key_order import common_prefix, successor
 from dfs.rules.partial_names import is_in_saved_upload
 

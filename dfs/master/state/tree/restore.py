@@ -15,6 +15,7 @@ from typing import Final, Protocol
 
 from dfs.errors import RESTORING, Overloaded
 from dfs.master.state.content import extents
+from dfs.master.state.levels import LEVEL_BUCKET_SETTINGS
 from dfs.master.state.tree.detached import is_detached
 from dfs.master.state.tree.file_walk import has_history
 from dfs.master.state.tree.namespace import Namespace, ResolvedPath
@@ -22,7 +23,6 @@ from dfs.master.state.tree.nodes import Directory, File, Node, node_below
 from dfs.net.attributes import with_bucket_settings, with_stamps_of
 from dfs.net.stamps import HISTORY
 from dfs.paths import is_below, join, shown
-from dfs.rules.feature_level import LEVEL_BUCKET_SETTINGS
 
 STEP_MAX = 4_000  # entries compared after each command; restoring one counts as `_RESTORE_COST` of them
 _RESTORE_COST: Final = 4

@@ -2,8 +2,9 @@
 
 import asyncio
 
+from dfs.master.state.levels import LEVEL_FIRST
 from dfs.net import messages as m
-from dfs.rules.feature_level import LEVEL, LEVEL_FIRST
+from dfs.rules.feature_level import LEVEL
 from tests.support.sim.cluster.cluster import SimCluster
 from tests.support.sim.cluster.convergence import converge, delete_everything
 from tests.support.sim.cluster.events import administration, clients, master_faults, server_faults, versions

@@ -18,9 +18,9 @@ from dfs.errors import Overloaded
 from dfs.master.admin.export import export_lines, import_pieces
 from dfs.master.backup.offline_exports import request_pin
 from dfs.master.raft_state import MasterState
+from dfs.master.state.levels import LEVEL_BACKUPS, LEVEL_KEPT_COPIES
 from dfs.master.state.queries.lineage import summarize
 from dfs.net import messages as m
-from dfs.rules.feature_level import LEVEL_BACKUPS, LEVEL_KEPT_COPIES
 from dfs.rules.ids import id_text
 from tests.support.sim.cluster.log import Replication
 from tests.support.sim.cluster.masters import SimMaster

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from dfs.errors import ChunkCorrupt, ChunkExists, ChunkNotFound, DfsError, DiskFull, NoQuorum, StaleReplica
+from dfs.master.state.levels import LEVEL_MACHINES
 from dfs.net import messages as m
 from dfs.net.parts import (
     ClientTraffic,
@@ -19,7 +20,6 @@ from dfs.net.parts import (
     StartProgress,
 )
 from dfs.rules.addresses import RACK_UNSET
-from dfs.rules.feature_level import LEVEL_MACHINES
 from dfs.rules.ids import ChunkHandle, ServerId, id_text
 from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.deletions import SimDeletions

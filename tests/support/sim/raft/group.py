@@ -10,9 +10,9 @@ from typing import Any
 
 from dfs.admin.local.ports import free_ports
 from dfs.errors import DfsError, NotLeader, OutcomeUnknown
+from dfs.master.state.levels import LEVEL_FIRST
 from dfs.net.security.auth import ClusterKey
 from dfs.raft.log import RaftLog
-from dfs.rules.feature_level import LEVEL_FIRST
 from tests.support.waiting import until
 
 KEY = ClusterKey.from_secret(b"a secret of thirty-two bytes, ok", "test")

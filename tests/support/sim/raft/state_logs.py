@@ -7,11 +7,12 @@ from random import Random
 
 from dfs.master.raft_state import MasterState
 from dfs.master.state import commands
+from dfs.master.state.levels import LEVEL_DELEGATIONS, LEVEL_LOCK_RETENTION, LEVEL_LOCKS
 from dfs.net import messages as m
 from dfs.net import parts
 from dfs.net.security.caller import NODE
 from dfs.raft.storage.origin import digest_of
-from dfs.rules.feature_level import LEVEL, LEVEL_DELEGATIONS, LEVEL_LOCK_RETENTION, LEVEL_LOCKS
+from dfs.rules.feature_level import LEVEL
 from tests.support.models.state_chooser import StateChooser
 from tests.support.models.state_commands import KEEP_MS, SERVERS, with_present
 

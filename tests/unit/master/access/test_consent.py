@@ -5,10 +5,10 @@ import asyncio
 import msgspec
 import pytest
 
+from dfs.master.state.levels import LEVEL_VERSIONS
 from dfs.master.state.versions.roots import SETTINGS_XATTR, history_of
 from dfs.net import messages as m
 from dfs.net.stamps import LockMode, VersionLock
-from dfs.rules.feature_level import LEVEL_VERSIONS
 from tests.support.in_process.commands import Dfs, cluster_at_level
 from tests.support.in_process.keys import ALL, World, content
 

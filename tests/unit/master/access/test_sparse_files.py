@@ -6,9 +6,10 @@ import pytest
 from dfs.master.admin.export import export_lines, import_pieces
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import RaiseLevel
+from dfs.master.state.levels import LEVEL_VERSIONS
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, SIZE_TOTAL_MAX, NewExtent, PackedFile
-from dfs.rules.feature_level import LEVEL, LEVEL_VERSIONS
+from dfs.rules.feature_level import LEVEL
 from tests.support.in_process.keys import World
 from tests.support.in_process.single_master import Master
 

@@ -23,6 +23,7 @@ from dfs.master.admin.upgrade import NewClusterTask
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import RaiseLevel, SetServerMode, encode_command
 from dfs.master.state.handlers.table import COMMANDS
+from dfs.master.state.levels import LEVEL_FIRST
 from dfs.master.state.operations.declarations import Since
 from dfs.master.state.queries.listings import stat_path
 from dfs.net import messages
@@ -51,7 +52,7 @@ from dfs.net.messages import (
 )
 from dfs.net.parts import NewAttributes
 from dfs.raft.storage.checkpoint import read_pieces
-from dfs.rules.feature_level import LEVEL, LEVEL_FIRST
+from dfs.rules.feature_level import LEVEL
 from dfs.runtime.clock import Deadline
 from tests.support.in_process.masters import FakeChunkServer, MasterTrio
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from dfs.rules.feature_level import LEVEL_DISKS
+from dfs.master.state.levels import LEVEL_DISKS
 from dfs.testing.replicas import put
 from tests.support.in_process.backups import BackupCluster
 from tests.support.in_process.commands import Dfs, cluster_at_level

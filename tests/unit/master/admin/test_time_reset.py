@@ -17,12 +17,12 @@ from dfs.master.cluster_clock import ALONE_AFTER_S
 from dfs.master.housekeeping import OptionsTask, TrashTask
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import RaiseLevel, SetCalendar
+from dfs.master.state.levels import LEVEL_CLOCK_RESET
 from dfs.master.state.operations.levels import require_level
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.net.parts import NewChunk, NewExtent
 from dfs.net.security.caller import NODE
-from dfs.rules.feature_level import LEVEL_CLOCK_RESET
 from dfs.rules.ids import allocated_ms
 from dfs.runtime.clock import Deadline
 from tests.support.in_process.backups import BackupCluster

@@ -8,12 +8,13 @@ import pytest
 from dfs.errors import Conflict, LimitExceeded, Unsupported
 from dfs.master.housekeeping import LocksTask, TrashTask
 from dfs.master.state.commands import RaiseLevel
-from dfs.master.state.legacy import index_build
+from dfs.master.state.levels import LEVEL_ATTRIBUTES
+from dfs.master.state.old_formats import index_build
 from dfs.master.state.tree import restore
 from dfs.net import messages as m
 from dfs.net.parts import HeldTail, NewAttributes, PackedFile
 from dfs.paths import at_inode
-from dfs.rules.feature_level import LEVEL, LEVEL_ATTRIBUTES
+from dfs.rules.feature_level import LEVEL
 from tests.support.in_process.masters import FakeChunkServer, MasterTrio
 
 

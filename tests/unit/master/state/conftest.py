@@ -4,7 +4,7 @@ import pytest
 
 from dfs.master.state import file_extents
 from dfs.master.state.content import extent_pages, extent_tree
-from dfs.master.state.legacy import index_build
+from dfs.master.state.old_formats import index_build
 from dfs.master.state.tree import expiry, inodes, nodes, restore, sharing
 from dfs.master.state.versions import sweeps
 

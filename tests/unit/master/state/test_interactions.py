@@ -27,6 +27,7 @@ from dfs.master.state.content import extents
 from dfs.master.state.handlers import content_commands, tree_steps
 from dfs.master.state.handlers.relocation import RelocateExtents
 from dfs.master.state.handlers.schedule_commands import RunSchedule
+from dfs.master.state.levels import LEVEL_CLOCK_RESET
 from dfs.master.state.parts import SIZE_TOTAL_MAX
 from dfs.master.state.queries.listings import stat_path
 from dfs.master.state.tree import sharing, tails
@@ -36,7 +37,7 @@ from dfs.master.state.tree.tails import named_paths
 from dfs.net import messages as m
 from dfs.net import parts
 from dfs.net.security.caller import NODE, Caller
-from dfs.rules.feature_level import LEVEL, LEVEL_CLOCK_RESET
+from dfs.rules.feature_level import LEVEL
 from dfs.rules.ids import ChunkHandle, ServerId, SessionId
 from tests.differential.differences import seeds
 from tests.support.models.state_chooser import StateChooser

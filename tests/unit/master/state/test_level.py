@@ -19,13 +19,14 @@ from dfs.master.state.clients import sessions
 from dfs.master.state.clients.sessions import SessionTable
 from dfs.master.state.commands import Envelope, PutServer, RaiseLevel, SetBalance, decode_command, encode_command
 from dfs.master.state.handlers.table import COMMANDS
+from dfs.master.state.levels import LEVEL_ATTRIBUTES, LEVEL_FIRST, LEVEL_IMPORTS
 from dfs.master.state.operations.declarations import Since
 from dfs.master.state.operations.levels import require_level
 from dfs.master.state.queries.listings import list_tree
 from dfs.net import messages as m
 from dfs.net.parts import CallId, FileFailure, NewAttributes, PackedFile
 from dfs.rules import acl
-from dfs.rules.feature_level import LEVEL, LEVEL_ATTRIBUTES, LEVEL_FIRST, LEVEL_IMPORTS
+from dfs.rules.feature_level import LEVEL
 from dfs.rules.ids import ServerId, SessionId
 
 SESSION = SessionId(b"s" * 16)

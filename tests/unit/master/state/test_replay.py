@@ -4,7 +4,7 @@ tests/data/log_level_N.msgpack holds logs that cover every command of feature le
 the checkpoint after it, as recorded by the release that introduced that level. Never regenerate an existing file.
 
 A mismatch means that masters would diverge during a rolling upgrade: gate new behaviour with `if parts.level >= n`.
-At level 1 the CRC also covers error text (see dfs.master.state.legacy.level1_errors).
+At level 1 the CRC also covers error text (see dfs.master.state.old_formats.level1_errors).
 
 To record the file for a new level N, add N to `FILES` and run this with the release that introduces the level:
 

@@ -17,7 +17,7 @@ from dfs.master.state import invariants
 from dfs.master.state.checkpoint import checkpoint
 from dfs.master.state.clients.locks import LOCKS
 from dfs.master.state.commands import RecordRollback
-from dfs.master.state.legacy.holds import HOLDS
+from dfs.master.state.old_formats.holds import HOLDS
 from dfs.master.state.parts import BOUND_TABLES, HEADER_FIELDS, StateParts
 from dfs.master.state.table import Table, check_all_listed, hex_field, owned_by
 from dfs.master.state.tree.trash import TrashRows

@@ -1,11 +1,11 @@
-"""The commands that exempt files from background compaction (dfs.master.state.legacy.holds)."""
+"""The commands that exempt files from background compaction (dfs.master.state.old_formats.holds)."""
 
 from dfs.master.state.commands import HoldFile
-from dfs.master.state.legacy.holds import ALL_FILES, HOLDS_MAX, HoldRow
+from dfs.master.state.levels import LEVEL_COMPACTION
+from dfs.master.state.old_formats.holds import ALL_FILES, HOLDS_MAX, HoldRow
 from dfs.master.state.operations.declarations import leader_command
 from dfs.master.state.parts import StateParts
 from dfs.net import messages as m
-from dfs.rules.feature_level import LEVEL_COMPACTION
 
 
 def hold_all(parts: StateParts, until_ms: int) -> None:

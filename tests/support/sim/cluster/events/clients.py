@@ -3,8 +3,8 @@
 import contextlib
 
 from dfs.errors import DfsError
+from dfs.master.state.levels import LEVEL_OBJECTS
 from dfs.net import messages as m
-from dfs.rules.feature_level import LEVEL_OBJECTS
 from dfs.rules.partial_names import partial_file_name, upload_name
 from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.events.run import (

@@ -12,14 +12,15 @@ from dfs.master.raft_state import MasterState
 from dfs.master.state.checkpoint import rows as checkpoint_rows
 from dfs.master.state.checkpoint.checkpoint import read_piece
 from dfs.master.state.commands import ExpireTrash, PutServer, RaiseLevel
-from dfs.master.state.legacy import index_build
+from dfs.master.state.levels import LEVEL_ATTRIBUTES
+from dfs.master.state.old_formats import index_build
 from dfs.master.state.queries.listings import list_tree
 from dfs.master.state.tree import nodes, sharing, trash
 from dfs.master.state.tree.namespace import walk
 from dfs.master.state.tree.nodes import Directory, File
 from dfs.net import messages as m
 from dfs.net.parts import CallId, NewChunk, NewExtent, PackedFile
-from dfs.rules.feature_level import LEVEL, LEVEL_ATTRIBUTES
+from dfs.rules.feature_level import LEVEL
 from dfs.rules.ids import ChunkHandle, ServerId, SessionId
 
 pytestmark = pytest.mark.guarantee("A snapshot costs what changed")

@@ -19,6 +19,7 @@ from dfs.master.state.commands import (
     SetOptions,
 )
 from dfs.master.state.content import extents as packing
+from dfs.master.state.levels import LEVEL_EMPTY_TARGETS
 from dfs.master.state.queries.files import extent_window
 from dfs.master.state.queries.listings import list_directory, list_quotas, list_trash, stat_path
 from dfs.master.state.queries.space import space_status
@@ -26,7 +27,7 @@ from dfs.master.state.tree.trash import RELEASE_STEP_MAX
 from dfs.net import messages as m
 from dfs.net import parts
 from dfs.paths import PATH_SIZE_MAX
-from dfs.rules.feature_level import LEVEL, LEVEL_EMPTY_TARGETS
+from dfs.rules.feature_level import LEVEL
 from dfs.rules.ids import ChunkHandle, ServerId, SessionId
 
 SERVERS = [ServerId(bytes([number]) * 16) for number in (1, 2, 3, 4)]

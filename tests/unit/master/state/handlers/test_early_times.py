@@ -3,9 +3,9 @@
 import pytest
 
 from dfs.errors import InvalidArgument
+from dfs.master.state.levels import LEVEL_EARLY_TIMES
 from dfs.net import messages as m
 from dfs.net.parts import TIME_MS_MIN, TIME_NOW, NewAttributes, split_time
-from dfs.rules.feature_level import LEVEL_EARLY_TIMES
 from tests.support.in_process.single_master import Master
 
 

@@ -6,10 +6,10 @@ import pytest
 
 from dfs import errors
 from dfs.master.state import parts
+from dfs.master.state.levels import LEVEL_WHITEOUTS
 from dfs.master.state.operations.levels import require_level
 from dfs.net import messages as m
 from dfs.net.parts import DEVICE_XATTR, CallId, NewAttributes
-from dfs.rules.feature_level import LEVEL_WHITEOUTS
 from tests.support.in_process.keys import ALL, World
 from tests.support.in_process.single_master import SESSION, Master
 

@@ -8,7 +8,8 @@ from dfs.master.state.commands import BeginTail, CommitTail, ExpireLocks, Expire
 from dfs.master.state.content import extents
 from dfs.master.state.content.extent_tree import PAGE_MAX
 from dfs.master.state.handlers import content_commands
-from dfs.master.state.legacy import index_build
+from dfs.master.state.levels import LEVEL_ATTRIBUTES, LEVEL_FIRST
+from dfs.master.state.old_formats import index_build
 from dfs.master.state.operations.request_paths import followed
 from dfs.master.state.queries.listings import list_directory
 from dfs.master.state.queries.open_files import plan_pins
@@ -18,7 +19,7 @@ from dfs.master.state.tree.inodes import InodeIndex
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, NewExtent, PackedFile
 from dfs.paths import at_inode, decode_name
-from dfs.rules.feature_level import LEVEL, LEVEL_ATTRIBUTES, LEVEL_FIRST
+from dfs.rules.feature_level import LEVEL
 from dfs.rules.ids import ChunkHandle
 from tests.support.in_process.single_master import SERVERS, Master
 

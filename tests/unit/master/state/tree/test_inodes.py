@@ -11,6 +11,7 @@ import pytest
 
 from dfs.errors import Conflict, InvalidName, NotFound, Overloaded
 from dfs.master.state.commands import BeginTail, CommitTail, ExpireLocks, ExpireTrash, RaiseLevel
+from dfs.master.state.levels import LEVEL_ATTRIBUTES
 from dfs.master.state.operations.request_paths import followed
 from dfs.master.state.queries.files import contents_of
 from dfs.master.state.queries.listings import list_quotas, list_tree
@@ -20,7 +21,7 @@ from dfs.master.state.tree import inodes
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, Kind, NewAttributes, NewExtent, PackedFile
 from dfs.paths import at_inode, decode_name
-from dfs.rules.feature_level import LEVEL, LEVEL_ATTRIBUTES
+from dfs.rules.feature_level import LEVEL
 from dfs.rules.ids import ChunkHandle
 from tests.support.in_process.single_master import SERVERS, Master
 

@@ -2,10 +2,10 @@
 
 import pytest
 
+from dfs.master.state.levels import LEVEL_VERSIONS
 from dfs.net import messages as m
 from dfs.net.parts import CallId
 from dfs.net.stamps import LockMode, stamp_of
-from dfs.rules.feature_level import LEVEL_VERSIONS
 from tests.support.in_process.single_master import SESSION
 from tests.support.in_process.versioned_master import VersionedMaster
 

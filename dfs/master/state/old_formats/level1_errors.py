@@ -13,7 +13,7 @@ from typing import Final
 
 from dfs.errors import DfsError, Template
 from dfs.master.state import error_texts
-from dfs.rules.feature_level import LEVEL_FIRST
+from dfs.master.state.levels import LEVEL_FIRST
 
 LEVEL_1_TEXTS: Final[dict[Template, str]] = {
     error_texts.ALREADY_EXISTS: "{path} exists already",

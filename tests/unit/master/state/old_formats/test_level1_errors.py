@@ -10,10 +10,11 @@ from dfs.errors import AlreadyExists, Template
 from dfs.master.raft_state import MasterState
 from dfs.master.state import error_texts
 from dfs.master.state.commands import RaiseLevel
-from dfs.master.state.legacy.level1_errors import LEVEL_1_TEXTS, stored_text
+from dfs.master.state.levels import LEVEL_FIRST
+from dfs.master.state.old_formats.level1_errors import LEVEL_1_TEXTS, stored_text
 from dfs.net import messages as m
 from dfs.net.parts import CallId, PackedFile
-from dfs.rules.feature_level import LEVEL, LEVEL_FIRST
+from dfs.rules.feature_level import LEVEL
 from dfs.rules.ids import SessionId
 
 SESSION = SessionId(b"s" * 16)

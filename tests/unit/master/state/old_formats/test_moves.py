@@ -6,13 +6,13 @@ import pytest
 
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import RaiseLevel
-from dfs.master.state.legacy import moves
+from dfs.master.state.levels import LEVEL_ATTRIBUTES
+from dfs.master.state.old_formats import moves
 from dfs.master.state.operations.request_paths import followed
 from dfs.master.state.queries.listings import list_directory
 from dfs.master.state.queries.open_files import find_files
 from dfs.net import messages as m
 from dfs.net.parts import CallId, Kind
-from dfs.rules.feature_level import LEVEL_ATTRIBUTES
 from dfs.rules.ids import SessionId
 
 SESSION = SessionId(b"s" * 16)
