@@ -267,28 +267,6 @@ def _checked(number: int, what: str) -> int:
     return number
 
 
-def without_attributes[CommandT: msgspec.Struct](command: CommandT) -> CommandT:
-    """Return `command` in its feature level 1 form, in which new nodes get the default attributes."""
-    changes: dict[str, Any] = {}
-    if getattr(command, "attributes", None) is not None:
-        changes["attributes"] = None
-    if any(file.attributes is not None for file in getattr(command, "files", ())):
-        changes["files"] = tuple(replace(file, attributes=None) for file in command.files)  # type: ignore[attr-defined]
-    return replace(command, **changes) if changes else command
-
-
-def without_nanoseconds[CommandT: msgspec.Struct](command: CommandT) -> CommandT:
-    """Return `command` in its feature level 2 form: times have microseconds, and a write gets its commit time."""
-    changes: dict[str, Any] = {}
-    if getattr(command, "mtime_ns", 0):
-        changes["mtime_ns"] = 0
-    if (new := getattr(command, "attributes", None)) is not None and new.mtime_rest_ns:
-        changes["attributes"] = replace(new, mtime_rest_ns=0)
-    if files := getattr(command, "files", ()):
-        changes["files"] = tuple(map(without_nanoseconds, files))
-    return replace(command, **changes) if changes else command
-
-
 def without_umask[CommandT: msgspec.Struct](command: CommandT) -> CommandT:
     """Return `command` in its feature level 7 form, which has neither the umask nor the mode of a source."""
     changes: dict[str, Any] = {}

@@ -16,7 +16,6 @@ from dfs.master.state.handlers.content_commands import (
 )
 from dfs.master.state.handlers.new_content import check_content
 from dfs.master.state.handlers.tree_commands import modification_us
-from dfs.master.state.levels import LEVEL_TRANSACTIONS
 from dfs.master.state.operations.declarations import Change, mutation
 from dfs.master.state.operations.lookups import follow
 from dfs.master.state.operations.rights import Rights
@@ -30,7 +29,6 @@ from dfs.paths import join, shown
 
 @mutation(
     m.CommitTogether,
-    since=LEVEL_TRANSACTIONS,
     paths={"files": follow()},
     rights=Rights(needs_to_commit_many),
     seals=True,

@@ -14,7 +14,7 @@ from dfs.master.state import error_texts
 from dfs.master.state.content import extents
 from dfs.master.state.handlers.tree_commands import existing, modification_us, require_expected, rest_ns, stat_reply
 from dfs.master.state.implicit_directories import without_implicit
-from dfs.master.state.levels import LEVEL_ATTRIBUTES, LEVEL_EMPTIED_DIRECTORIES
+from dfs.master.state.levels import LEVEL_EMPTIED_DIRECTORIES
 from dfs.master.state.operations import effects
 from dfs.master.state.operations.declarations import Change, mutation
 from dfs.master.state.operations.lookups import follow
@@ -58,7 +58,6 @@ def _path_if_access_changes(command: m.SetAttributes) -> Sequence[str]:
 
 @mutation(
     m.SetAttributes,
-    since=LEVEL_ATTRIBUTES,
     paths={"path": follow(unless="is_itself", on_deleted=True, is_shallow=True)},
     rights=write_or_append(effects.sets_only_time),
     seals=_sets_explicit_time,
@@ -97,7 +96,6 @@ def _clearing_set_ids(parts: StateParts, node: Node, new: NewAttributes) -> NewA
 
 @mutation(
     m.CreateFile,
-    since=LEVEL_ATTRIBUTES,
     paths={"path": follow(unless="is_exclusive")},
     rights=on_path(APPEND),
     seals=False,

@@ -16,16 +16,14 @@ from dfs.master.state.commands import (
     StageBackup,
     UnpinExports,
 )
-from dfs.master.state.levels import LEVEL_BACKUPS, LEVEL_KEPT_COPIES
+from dfs.master.state.levels import LEVEL_KEPT_COPIES
 from dfs.master.state.operations.declarations import leader_command
 from dfs.master.state.parts import StateParts
 from dfs.net import messages as m
 from dfs.rules.ids import ChunkHandle, ServerId
 
 
-@leader_command(
-    StageBackup, since=LEVEL_BACKUPS, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
-)
+@leader_command(StageBackup, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False)
 def stage_backup(parts: StateParts, command: StageBackup) -> m.Done:
     table, backup = parts.backups, command.backup
     if backup.incarnation != parts.writers.incarnation:
@@ -39,9 +37,7 @@ def stage_backup(parts: StateParts, command: StageBackup) -> m.Done:
     return m.Done()
 
 
-@leader_command(
-    FinishBackup, since=LEVEL_BACKUPS, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
-)
+@leader_command(FinishBackup, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False)
 def finish_backup(parts: StateParts, command: FinishBackup) -> m.Done:
     table, backup = parts.backups, command.backup
     if backup != table.staged:
@@ -53,9 +49,7 @@ def finish_backup(parts: StateParts, command: FinishBackup) -> m.Done:
     return m.Done()
 
 
-@leader_command(
-    DropBackup, since=LEVEL_BACKUPS, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
-)
+@leader_command(DropBackup, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False)
 def drop_backup(parts: StateParts, _command: DropBackup) -> m.Done:
     table = parts.backups
     parts.backups = replace(table, newest=None, pin=None, staged=None, retired=table.staged or table.newest)
@@ -63,9 +57,7 @@ def drop_backup(parts: StateParts, _command: DropBackup) -> m.Done:
     return m.Done()
 
 
-@leader_command(
-    PinExport, since=LEVEL_BACKUPS, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
-)
+@leader_command(PinExport, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False)
 def pin_export(parts: StateParts, command: PinExport) -> m.Done:
     pins = parts.backups.export_pins
     pins = (*pins, command.pin) if len(pins) < EXPORT_PINS_MAX else (*pins[:-1], pins[-1].union(command.pin))
@@ -73,18 +65,14 @@ def pin_export(parts: StateParts, command: PinExport) -> m.Done:
     return m.Done()
 
 
-@leader_command(
-    UnpinExports, since=LEVEL_BACKUPS, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
-)
+@leader_command(UnpinExports, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False)
 def unpin_exports(parts: StateParts, command: UnpinExports) -> m.Done:
     pins = tuple(pin for pin in parts.backups.export_pins if pin.until_ms > command.until_ms)
     parts.backups = replace(parts.backups, export_pins=pins)
     return m.Done()
 
 
-@leader_command(
-    DiscardBackups, since=LEVEL_KEPT_COPIES, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
-)
+@leader_command(DiscardBackups, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False)
 def discard_backups(parts: StateParts, command: DiscardBackups) -> m.Done:
     for backup in command.backups:
         if backup in (parts.backups.newest, parts.backups.staged):
@@ -128,9 +116,7 @@ def record_empty_seal(parts: StateParts, handle: ChunkHandle) -> None:
         parts.kept_copies = parts.kept_copies.losing([handle])
 
 
-@leader_command(
-    KeepNewerCopies, since=LEVEL_KEPT_COPIES, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
-)
+@leader_command(KeepNewerCopies, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False)
 def keep_newer_copies(parts: StateParts, command: KeepNewerCopies) -> m.Done:
     kept = parts.kept_copies
     added = (copy for copy in command.copies if copy.time_ms > kept.accepted_ms)
@@ -139,15 +125,7 @@ def keep_newer_copies(parts: StateParts, command: KeepNewerCopies) -> m.Done:
     return m.Done()
 
 
-@leader_command(
-    AcceptNewerCopies,
-    since=LEVEL_KEPT_COPIES,
-    changes={},
-    shares=(),
-    new_chunks=None,
-    versions={},
-    is_user_change=False,
-)
+@leader_command(AcceptNewerCopies, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False)
 def accept_newer_copies(parts: StateParts, command: AcceptNewerCopies) -> m.Done:
     kept = parts.kept_copies
     newer = tuple(copy for copy in kept.newer if copy.time_ms > command.time_ms)

@@ -6,7 +6,6 @@ from dfs.errors import LimitExceeded
 from dfs.master.state import error_texts
 from dfs.master.state.handlers.atomic_commits import commit_together  # noqa: F401 - release 0.4 defines it here
 from dfs.master.state.handlers.content_commands import commit_many, needs_to_commit_many
-from dfs.master.state.levels import LEVEL_BATCHES
 from dfs.master.state.operations.declarations import Change, mutation
 from dfs.master.state.operations.lookups import follow
 from dfs.master.state.operations.rights import Rights
@@ -19,7 +18,6 @@ from dfs.net.parts import FileFailure
 
 @mutation(
     m.CommitFiles,
-    since=LEVEL_BATCHES,
     paths={"files": follow()},
     rights=Rights(needs_to_commit_many),
     seals=True,

@@ -14,7 +14,6 @@ that it has cached with a ctime in the future.
 from dfs.errors import InvalidArgument
 from dfs.master.state.cluster.schedules import Schedule
 from dfs.master.state.commands import SetCalendar
-from dfs.master.state.levels import LEVEL_CLOCK_RESET
 from dfs.master.state.operations.declarations import Change, leader_command
 from dfs.master.state.parts import StateParts
 from dfs.net import messages as m
@@ -35,7 +34,6 @@ def plan_reset(parts: StateParts, time_ms: int) -> m.ResetTimeReply:
 
 @leader_command(
     SetCalendar,
-    since=LEVEL_CLOCK_RESET,
     changes={(lambda _: [ROOT]): Change.UNKNOWN},
     shares=(),
     new_chunks=None,

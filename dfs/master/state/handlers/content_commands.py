@@ -29,16 +29,12 @@ from dfs.master.state.handlers.tree_commands import check_subtree, existing, mod
 from dfs.master.state.implicit_directories import mark_implicit, require_root
 from dfs.master.state.levels import (
     LEVEL_ATTRIBUTES,
-    LEVEL_EDITS,
-    LEVEL_FIRST,
-    LEVEL_LATER_VERSIONS,
     LEVEL_OBJECT_LINKS,
     LEVEL_OBJECTS,
-    LEVEL_VERSIONS,
 )
 from dfs.master.state.old_formats.level1_errors import stored_text
 from dfs.master.state.operations import effects
-from dfs.master.state.operations.declarations import Change, Since, mutation
+from dfs.master.state.operations.declarations import Change, mutation
 from dfs.master.state.operations.lookups import follow
 from dfs.master.state.operations.rights import APPEND, WRITE, Need, Rights, need_to_put, on_path
 from dfs.master.state.operations.version_effects import Effects
@@ -69,16 +65,6 @@ def _commit_effects(_parts: StateParts, sent: m.CommitFile, found: m.CommitFile)
 
 @mutation(
     m.CommitFile,
-    since=Since(
-        LEVEL_FIRST,
-        refuses={
-            "version": LEVEL_ATTRIBUTES,
-            "root_depth": LEVEL_OBJECTS,
-            "emptied_version": LEVEL_EDITS,
-            "lock": LEVEL_VERSIONS,
-        },
-        drops={"accepts_later": LEVEL_LATER_VERSIONS},
-    ),
     paths={"path": follow(on_deleted=True)},
     rights=Rights(lambda it: [need_to_put(it.path, it.overwrite or it.version > 0, effects.commits_without_loss)]),
     seals=True,
@@ -152,7 +138,6 @@ def needs_to_commit_many(request: m.CommitMany | m.CommitTogether) -> Sequence[N
 
 @mutation(
     m.CommitMany,
-    since=LEVEL_FIRST,
     paths={"files": follow()},
     rights=Rights(needs_to_commit_many),
     seals=True,
@@ -413,7 +398,6 @@ def _replace_from(
 
 @mutation(
     m.SetReplication,
-    since=LEVEL_FIRST,
     paths={"path": follow()},
     rights=on_path(WRITE),
     seals=True,

@@ -9,7 +9,7 @@ from dfs.errors import Fenced, FileLocked, InvalidArgument
 from dfs.master.state.clients.locks import DELEGATED
 from dfs.master.state.commands import RevokeDelegations
 from dfs.master.state.handlers.lock_commands import checked
-from dfs.master.state.levels import LEVEL_DELEGATIONS, LEVEL_LOCK_RETENTION
+from dfs.master.state.levels import LEVEL_LOCK_RETENTION
 from dfs.master.state.operations import identities
 from dfs.master.state.operations.declarations import leader_command, mutation
 from dfs.master.state.operations.rights import ANY, APPEND, READ, on_root
@@ -35,7 +35,6 @@ def require_delegate(parts: StateParts, delegate: bytes) -> None:
 
 @mutation(
     m.AcquireDelegation,
-    since=LEVEL_DELEGATIONS,
     paths={},
     rights=on_root(READ | APPEND, confine=identities.own_new_delegation),
     seals=False,
@@ -60,7 +59,6 @@ def acquire(parts: StateParts, command: m.AcquireDelegation) -> m.Done:
 
 @mutation(
     m.ReturnDelegation,
-    since=LEVEL_DELEGATIONS,
     paths={},
     rights=on_root(ANY, confine=identities.own_returned_delegation),
     seals=False,
@@ -91,15 +89,7 @@ def give_back(parts: StateParts, command: m.ReturnDelegation) -> m.Done:
     return m.Done()
 
 
-@leader_command(
-    RevokeDelegations,
-    since=LEVEL_DELEGATIONS,
-    changes={},
-    shares=(),
-    new_chunks=None,
-    versions={},
-    is_user_change=False,
-)
+@leader_command(RevokeDelegations, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False)
 def revoke(parts: StateParts, command: RevokeDelegations) -> m.Done:
     key = LockKey(command.delegation.inode, command.delegation.is_flock)
     found = parts.locks.delegation(key)

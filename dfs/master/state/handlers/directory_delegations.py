@@ -6,9 +6,8 @@ from dfs.errors import Conflict, Fenced, InvalidArgument
 from dfs.master.state.clients.delegates import Delegate
 from dfs.master.state.clients.working_sets import DIRECTORIES_MAX, WorkingSet
 from dfs.master.state.commands import NarrowDirectories, RevokeDirectories
-from dfs.master.state.levels import LEVEL_WORKING_SETS, LEVEL_WRITE_BACK
 from dfs.master.state.operations import identities
-from dfs.master.state.operations.declarations import Since, leader_command, mutation
+from dfs.master.state.operations.declarations import leader_command, mutation
 from dfs.master.state.operations.lookups import no_follow
 from dfs.master.state.operations.rights import ANY, APPEND, LIST, READ, WRITE, Need, Rights, on_path
 from dfs.master.state.parts import NODES_MAX, StateParts
@@ -58,7 +57,6 @@ def valid_delegate(parts: StateParts, delegate: bytes) -> Delegate:
 
 @mutation(
     m.AcquireDirectory,
-    since=Since(LEVEL_WRITE_BACK, drops={"has_working_set": LEVEL_WORKING_SETS}),
     paths={"path": no_follow(is_shallow=True)},
     rights=on_path(READ | LIST | APPEND | WRITE, confine=identities.own_delegate),
     seals=False,
@@ -122,7 +120,6 @@ def replenish(parts: StateParts, delegate: Delegate) -> None:
 
 @mutation(
     m.ReturnDirectories,
-    since=LEVEL_WRITE_BACK,
     paths={},
     rights=Rights(lambda _: (Need(ANY),), identities.own_delegate, needs_directory=False),
     seals=False,
@@ -137,24 +134,14 @@ def give_back(parts: StateParts, command: m.ReturnDirectories) -> m.Done:
     return m.Done()
 
 
-@leader_command(
-    RevokeDirectories, since=LEVEL_WRITE_BACK, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
-)
+@leader_command(RevokeDirectories, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False)
 def revoke(parts: StateParts, command: RevokeDirectories) -> m.Done:
     if (delegate := parts.delegates.get(command.delegate)) is not None:
         parts.delegates.revoke(delegate, parts.now_us)
     return m.Done()
 
 
-@leader_command(
-    NarrowDirectories,
-    since=LEVEL_WORKING_SETS,
-    changes={},
-    shares=(),
-    new_chunks=None,
-    versions={},
-    is_user_change=False,
-)
+@leader_command(NarrowDirectories, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False)
 def narrow(parts: StateParts, command: NarrowDirectories) -> m.Done:
     if (working := parts.delegates.working_sets.get(command.delegate)) is not None and not working.revoked_us:
         parts.delegates.working_sets.include(command.delegate, command.inodes)

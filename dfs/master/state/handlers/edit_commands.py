@@ -26,16 +26,11 @@ from dfs.master.state.handlers.new_content import add_chunks, add_unreferenced, 
 from dfs.master.state.handlers.preconditions import require_revision
 from dfs.master.state.handlers.tree_commands import require_expected, stat_reply
 from dfs.master.state.levels import (
-    LEVEL_ATTRIBUTES,
-    LEVEL_EDITS,
-    LEVEL_FIRST,
     LEVEL_HOLES,
-    LEVEL_ID_SKIPS,
     LEVEL_KEPT_RANGES,
-    LEVEL_LATER_VERSIONS,
 )
 from dfs.master.state.operations import effects
-from dfs.master.state.operations.declarations import Change, Since, mutation
+from dfs.master.state.operations.declarations import Change, mutation
 from dfs.master.state.operations.lookups import follow
 from dfs.master.state.operations.rights import APPEND, READ, WRITE, Need, Rights, on_path, write_or_append
 from dfs.master.state.operations.version_effects import Effects
@@ -79,7 +74,6 @@ def _check_time(command: m.AppendExtents | m.Truncate | m.WriteRange) -> None:
 
 @mutation(
     m.AppendExtents,
-    since=Since(LEVEL_FIRST, refuses={"inode": LEVEL_ATTRIBUTES}, drops={"seen": LEVEL_ID_SKIPS}),
     paths={"path": follow(on_deleted=True)},
     rights=on_path(APPEND),
     seals=True,
@@ -144,7 +138,6 @@ def _range_effects(parts: StateParts, _sent: m.Message, found: m.Truncate | m.Wr
 
 @mutation(
     m.Truncate,
-    since=Since(LEVEL_FIRST, refuses={"version": LEVEL_ATTRIBUTES}, drops={"accepts_later": LEVEL_LATER_VERSIONS}),
     paths={"path": follow(on_deleted=True)},
     rights=write_or_append(effects.extends),
     seals=True,
@@ -183,7 +176,6 @@ def _extend_with_hole(parts: StateParts, command: m.Truncate, resolved: Resolved
 
 @mutation(
     m.WriteRange,
-    since=Since(LEVEL_FIRST, drops={"filled": LEVEL_EDITS, "accepts_later": LEVEL_LATER_VERSIONS}),
     paths={"path": follow(on_deleted=True)},
     rights=write_or_append(effects.writes_past_end),
     seals=True,
@@ -277,7 +269,6 @@ def _concat_effects(_parts: StateParts, _sent: m.Concat, found: m.Concat) -> Eff
 
 @mutation(
     m.Concat,
-    since=LEVEL_FIRST,
     paths={"target": follow(on_deleted=True), "sources": follow(on_deleted="keep_sources")},
     rights=Rights(_needs_to_concat),
     seals=True,

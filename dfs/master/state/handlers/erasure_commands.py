@@ -12,7 +12,7 @@ from dfs.master.state.cluster.erasure_policies import POLICIES_MAX, Policy
 from dfs.master.state.commands import ExpandMembers, FormGroups, MoveHomes, NewGroup
 from dfs.master.state.handlers.history_commands import count_change
 from dfs.master.state.handlers.new_content import add_unreferenced, check_content
-from dfs.master.state.levels import LEVEL_CODED_COPIES, LEVEL_ERASURE
+from dfs.master.state.levels import LEVEL_CODED_COPIES
 from dfs.master.state.operations.declarations import leader_command, mutation
 from dfs.master.state.operations.lookups import LITERAL, follow
 from dfs.master.state.operations.rights import NODE_ONLY
@@ -31,7 +31,6 @@ AFTER_MAX_DAYS: Final = 3650
 
 @mutation(
     m.SetErasure,
-    since=LEVEL_ERASURE,
     paths={"path": follow()},
     rights=NODE_ONLY,
     seals=False,
@@ -59,7 +58,6 @@ def set_erasure(parts: StateParts, command: m.SetErasure) -> m.Done:
 
 @mutation(
     m.UnsetErasure,
-    since=LEVEL_ERASURE,
     paths={"path": LITERAL},  # anything may have taken the place of the directory
     rights=NODE_ONLY,
     seals=False,
@@ -77,9 +75,7 @@ def unset_erasure(parts: StateParts, command: m.UnsetErasure) -> m.Done:
     return m.Done()
 
 
-@leader_command(
-    FormGroups, since=LEVEL_ERASURE, changes={}, shares=(), new_chunks="chunks", versions={}, is_user_change=False
-)
+@leader_command(FormGroups, changes={}, shares=(), new_chunks="chunks", versions={}, is_user_change=False)
 def form_groups(parts: StateParts, command: FormGroups) -> m.Done:
     replaced = list(filter(None, map(parts.chunks.groups.get, dict.fromkeys(command.replaced))))
     groups = [Group(Code.parse(new.code), new.members, parts.clock_ms) for new in command.groups]
@@ -149,9 +145,7 @@ def _check_departures(parts: StateParts, group: Group, regrouped: Collection[Chu
             raise Conflict(f"chunk {id_text(handle)} has too few replicas to leave its erasure group")
 
 
-@leader_command(
-    MoveHomes, since=LEVEL_ERASURE, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
-)
+@leader_command(MoveHomes, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False)
 def move_homes(parts: StateParts, command: MoveHomes) -> m.Done:
     for handle, server_id in command.moves:
         chunk = parts.chunks.view(handle)
@@ -162,9 +156,7 @@ def move_homes(parts: StateParts, command: MoveHomes) -> m.Done:
     return m.Done()
 
 
-@leader_command(
-    ExpandMembers, since=LEVEL_ERASURE, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
-)
+@leader_command(ExpandMembers, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False)
 def expand_members(parts: StateParts, command: ExpandMembers) -> m.Done:
     for handle in command.handles:
         if parts.chunks.group_of(handle) is not None:

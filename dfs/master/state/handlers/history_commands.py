@@ -5,7 +5,7 @@ from dfs.master.state.clients.sessions import WRITER_ID_MAX
 from dfs.master.state.cluster.history import EPOCH_ID_MAX
 from dfs.master.state.cluster.lineage import FLOOR_MAX, SKIP_MAX, SKIP_MIN, SKIPPED_MAX
 from dfs.master.state.commands import AddMark, ClearRollback, RecordRollback, SkipIdentifiers
-from dfs.master.state.levels import LEVEL_EMPTY_STARTS, LEVEL_HISTORY, LEVEL_ID_SKIPS
+from dfs.master.state.levels import LEVEL_EMPTY_STARTS, LEVEL_ID_SKIPS
 from dfs.master.state.operations.declarations import leader_command
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.lineage import gaps_of
@@ -14,7 +14,7 @@ from dfs.master.state.tree.namespace import FIRST_ID
 from dfs.net import messages as m
 
 
-@leader_command(AddMark, since=LEVEL_HISTORY, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False)
+@leader_command(AddMark, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False)
 def add_mark(parts: StateParts, command: AddMark) -> m.Done:
     if not 0 < command.epoch <= EPOCH_ID_MAX:
         raise InvalidArgument(f"epoch ID {command.epoch} is out of range")
@@ -22,9 +22,7 @@ def add_mark(parts: StateParts, command: AddMark) -> m.Done:
     return m.Done()
 
 
-@leader_command(
-    RecordRollback, since=LEVEL_HISTORY, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
-)
+@leader_command(RecordRollback, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False)
 def record_rollback(parts: StateParts, command: RecordRollback) -> m.Done:
     if not 0 < command.incarnation <= WRITER_ID_MAX:
         raise InvalidArgument(f"incarnation ID {command.incarnation} is out of range")
@@ -37,9 +35,7 @@ def record_rollback(parts: StateParts, command: RecordRollback) -> m.Done:
     return m.Done()
 
 
-@leader_command(
-    ClearRollback, since=LEVEL_HISTORY, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
-)
+@leader_command(ClearRollback, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False)
 def clear_rollback(parts: StateParts, _command: ClearRollback) -> m.Done:
     history = parts.history
     if history.rollback is not None:
@@ -50,9 +46,7 @@ def clear_rollback(parts: StateParts, _command: ClearRollback) -> m.Done:
     return m.Done()
 
 
-@leader_command(
-    SkipIdentifiers, since=LEVEL_ID_SKIPS, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
-)
+@leader_command(SkipIdentifiers, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False)
 def skip_identifiers(parts: StateParts, command: SkipIdentifiers) -> m.Done:
     if not (0 <= command.floor <= FLOOR_MAX and SKIP_MIN <= command.step <= SKIP_MAX):
         raise InvalidArgument(f"cannot skip identifiers to {command.floor} or by {command.step}")

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from dfs.errors import AlreadyExists, InvalidArgument, LimitExceeded, NotADirectory, NotFound
 from dfs.master.state.clients.keys import FIRST_GENERATION
 from dfs.master.state.handlers.tree_commands import make_directory
-from dfs.master.state.levels import LEVEL_ENABLED_KEYS, LEVEL_KEYS, LEVEL_VERSIONS
+from dfs.master.state.levels import LEVEL_ENABLED_KEYS, LEVEL_VERSIONS
 from dfs.master.state.operations.declarations import Change, mutation
 from dfs.master.state.operations.lookups import follow
 from dfs.master.state.operations.rights import NODE_ONLY
@@ -27,7 +27,6 @@ _ALL_RIGHTS: Final = sum(m.KeyRights)
 
 @mutation(
     m.CreateKey,
-    since=LEVEL_KEYS,
     paths={"path": follow()},
     rights=NODE_ONLY,
     seals=False,
@@ -76,7 +75,6 @@ def create_key(parts: StateParts, command: m.CreateKey) -> m.KeyReply:
 
 @mutation(
     m.RotateKey,
-    since=LEVEL_KEYS,
     paths={},
     rights=NODE_ONLY,
     seals=True,  # existing logs take a `name` that starts with a slash for a path
@@ -107,7 +105,6 @@ def rotate_key(parts: StateParts, command: m.RotateKey) -> m.KeyReply:
 
 @mutation(
     m.EnableKey,
-    since=LEVEL_ENABLED_KEYS,
     paths={},
     rights=NODE_ONLY,
     seals=False,
@@ -126,7 +123,6 @@ def enable_key(parts: StateParts, command: m.EnableKey) -> m.KeyReply:
 
 @mutation(
     m.RevokeKey,
-    since=LEVEL_KEYS,
     paths={},
     rights=NODE_ONLY,
     seals=True,  # existing logs take a `name` that starts with a slash for a path

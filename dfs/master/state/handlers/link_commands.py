@@ -21,7 +21,7 @@ from dfs.master.state.handlers.tree_commands import (
     rest_ns,
     stat_reply,
 )
-from dfs.master.state.levels import LEVEL_INODES, LEVEL_LOCK_RETENTION, LEVEL_VERSIONED_LINKS
+from dfs.master.state.levels import LEVEL_LOCK_RETENTION, LEVEL_VERSIONED_LINKS
 from dfs.master.state.operations import effects
 from dfs.master.state.operations.declarations import Change, leader_command, mutation
 from dfs.master.state.operations.lookups import follow, no_follow
@@ -47,7 +47,6 @@ def _needs_to_link(request: m.Link) -> Sequence[Need]:
 
 @mutation(
     m.Link,
-    since=LEVEL_INODES,
     paths={"source": follow(unless="is_itself", on_deleted=True), "target": no_follow()},
     rights=Rights(_needs_to_link),
     seals=True,
@@ -103,7 +102,6 @@ def check_new_name(parts: StateParts, file: File, count: int, source: str, targe
 
 @mutation(
     m.Exchange,
-    since=LEVEL_INODES,
     paths={"source": no_follow(), "target": no_follow()},
     rights=Rights(needs_to_move),
     seals=True,
@@ -145,7 +143,6 @@ def _place(parts: StateParts, resolved: ResolvedPath, node: Node) -> None:
 
 @mutation(
     m.CreateTemporary,
-    since=LEVEL_INODES,
     paths={"path": follow(is_shallow=True)},
     rights=on_path(APPEND),
     seals=False,
@@ -170,9 +167,7 @@ def create_temporary(parts: StateParts, command: m.CreateTemporary) -> m.StatRep
     return m.StatReply(status_of(parts.namespace.keep_unlinked(join(resolved.path, "#"), file), file))
 
 
-@leader_command(
-    PinInodes, since=LEVEL_INODES, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
-)
+@leader_command(PinInodes, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False)
 def pin_inodes(parts: StateParts, command: PinInodes) -> m.Done:
     """Renew the lease that all mounts share, and keep those of the given open files that have no name left."""
     parts.require_index()

@@ -5,9 +5,9 @@ Each handler validates first and then modifies the state, so a handler that rais
 
 from dfs.errors import InvalidArgument, Overloaded
 from dfs.master.state.commands import ExpireLocks
-from dfs.master.state.levels import LEVEL_LOCK_QUEUES, LEVEL_LOCK_RETENTION, LEVEL_LOCKS
+from dfs.master.state.levels import LEVEL_LOCK_QUEUES, LEVEL_LOCK_RETENTION
 from dfs.master.state.operations import identities
-from dfs.master.state.operations.declarations import Since, leader_command, mutation
+from dfs.master.state.operations.declarations import leader_command, mutation
 from dfs.master.state.operations.rights import ANY, Rights, needs_to_lock, on_root
 from dfs.master.state.parts import StateParts
 from dfs.net import messages as m
@@ -20,7 +20,6 @@ OWNER_MAX = (1 << 64) - 1
 
 @mutation(
     m.LockFile,
-    since=Since(LEVEL_LOCKS, drops={"waits": LEVEL_LOCK_QUEUES, "behind": LEVEL_LOCK_QUEUES}),
     paths={},
     rights=Rights(needs_to_lock, confine=identities.own_new_lock),
     seals=False,
@@ -66,7 +65,6 @@ def _is_evictable(parts: StateParts, lock: Lock) -> bool:
 
 @mutation(
     m.UnlockFile,
-    since=LEVEL_LOCKS,
     paths={},
     rights=on_root(ANY, confine=identities.own_lock),
     seals=False,
@@ -89,7 +87,6 @@ def unlock_file(parts: StateParts, command: m.UnlockFile) -> m.Done:
 
 @mutation(
     m.KeepLocks,
-    since=Since(LEVEL_LOCKS, drops={"successor": LEVEL_LOCK_RETENTION}),
     paths={},
     rights=on_root(ANY, confine=identities.own_holder),
     seals=False,
@@ -111,9 +108,7 @@ def keep_locks(parts: StateParts, command: m.KeepLocks) -> m.Done:
     return m.Done()
 
 
-@leader_command(
-    ExpireLocks, since=LEVEL_LOCKS, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
-)
+@leader_command(ExpireLocks, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False)
 def expire_locks(parts: StateParts, command: ExpireLocks) -> m.Done:
     if command.passed_ms < 0:
         raise InvalidArgument(f"elapsed time must not be negative, got {command.passed_ms} ms")

@@ -13,8 +13,7 @@ from dfs.master.state.handlers.mirror_editor import Editor
 from dfs.master.state.handlers.mirror_histories import owns_roots, roots_to_mirror
 from dfs.master.state.handlers.new_content import check_content, require_unreserved
 from dfs.master.state.handlers.snapshot_commands import add_snapshot, check_new_snapshot, drop_snapshot, live_directory
-from dfs.master.state.levels import LEVEL_MIRRORS, LEVEL_PULL_NOTES, LEVEL_VERSIONS
-from dfs.master.state.operations.declarations import Change, Since, mutation
+from dfs.master.state.operations.declarations import Change, mutation
 from dfs.master.state.operations.lookups import follow
 from dfs.master.state.operations.rights import NODE_ONLY
 from dfs.master.state.operations.version_effects import by_handler
@@ -28,7 +27,6 @@ from dfs.paths import shown
 
 @mutation(
     m.BeginPull,
-    since=Since(LEVEL_MIRRORS, drops={"position": LEVEL_PULL_NOTES, "with_versions": LEVEL_VERSIONS}),
     paths={"path": follow()},
     rights=NODE_ONLY,
     seals=True,
@@ -67,7 +65,6 @@ def _shared_files(command: m.ApplyPull) -> Sequence[str]:
 
 @mutation(
     m.ApplyPull,
-    since=Since(LEVEL_MIRRORS, refuses={"goes_on": LEVEL_PULL_NOTES, "donors": LEVEL_PULL_NOTES}),
     paths={"path": follow()},
     rights=NODE_ONLY,
     seals=True,
@@ -123,9 +120,6 @@ def _apply_changes(parts: StateParts, command: m.ApplyPull, stored: Iterator[Pac
 
 @mutation(
     m.FinishPull,
-    since=Since(
-        LEVEL_MIRRORS, refuses=dict.fromkeys(("missing_count", "missing", "is_repair", "is_suspect"), LEVEL_PULL_NOTES)
-    ),
     paths={"path": follow()},
     rights=NODE_ONLY,
     seals=True,
@@ -160,7 +154,6 @@ def _kept_path(command: m.KeepPulled) -> Sequence[str]:
 
 @mutation(
     m.KeepPulled,
-    since=LEVEL_PULL_NOTES,
     paths={"path": follow()},
     rights=NODE_ONLY,
     seals=False,
@@ -183,7 +176,6 @@ def keep_pulled(parts: StateParts, command: m.KeepPulled) -> m.SnapshotReply:
 
 @mutation(
     m.SetMirror,
-    since=Since(LEVEL_MIRRORS, refuses={"is_suspect": LEVEL_PULL_NOTES}),
     paths={"path": follow()},
     rights=NODE_ONLY,
     seals=False,

@@ -25,13 +25,10 @@ from dfs.master.state.handlers.tree_commands import existing, modification_us, r
 from dfs.master.state.implicit_directories import Pruner, is_key, mark_implicit, require_root, with_implicit
 from dfs.master.state.levels import (
     LEVEL_EMPTIED_DIRECTORIES,
-    LEVEL_EXPIRY,
     LEVEL_HIDDEN_UPLOADS,
-    LEVEL_OBJECTS,
-    LEVEL_VERSIONS,
 )
 from dfs.master.state.operations import effects
-from dfs.master.state.operations.declarations import Change, Since, mutation
+from dfs.master.state.operations.declarations import Change, mutation
 from dfs.master.state.operations.lookups import LITERAL, LITERAL_OR_EMPTY
 from dfs.master.state.operations.rights import READ, WRITE, Need, Rights, need_to_put, need_unless_upload
 from dfs.master.state.parts import SUBTREE_MAX, StateParts
@@ -71,7 +68,6 @@ def _prunable(path: str, root_depth: int) -> list[str]:
 
 @mutation(
     m.ComposeFile,
-    since=Since(LEVEL_OBJECTS, refuses={"lock": LEVEL_VERSIONS}),
     paths={"path": LITERAL, "ranges": LITERAL, "removed": LITERAL_OR_EMPTY},
     rights=Rights(_needs_to_compose),
     seals=True,
@@ -144,7 +140,6 @@ def _removed_directory(parts: StateParts, command: m.ComposeFile) -> ResolvedPat
 
 @mutation(
     m.PutDirectory,
-    since=LEVEL_OBJECTS,
     paths={"path": LITERAL},
     rights=Rights(lambda it: [need_to_put(it.path, it.overwrite, effects.creates)]),
     seals=False,
@@ -196,7 +191,6 @@ def _deleted_root(command: m.DeleteMany) -> Sequence[str]:
 
 @mutation(
     m.DeleteMany,
-    since=LEVEL_OBJECTS,
     paths={"entries": LITERAL},
     rights=Rights(_needs_to_delete_many),
     seals=True,
@@ -278,7 +272,6 @@ def delete_key(
 
 @mutation(
     m.ExpireObjects,
-    since=LEVEL_EXPIRY,
     paths={"entries": LITERAL},
     rights=Rights(lambda it: [Need(WRITE, entry.path, is_entry=True) for entry in it.entries] or [Need(WRITE)]),
     seals=True,

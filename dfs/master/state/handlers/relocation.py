@@ -19,7 +19,7 @@ from dfs.master.state.content.extent_tree import Piece
 from dfs.master.state.content.extents import HOLE, Packable
 from dfs.master.state.handlers.history_commands import count_change
 from dfs.master.state.handlers.new_content import add_unreferenced, check_content
-from dfs.master.state.levels import LEVEL_ANY_SNAPSHOT, LEVEL_COMPACTION
+from dfs.master.state.levels import LEVEL_ANY_SNAPSHOT
 from dfs.master.state.operations.declarations import leader_command
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.files import is_held
@@ -117,15 +117,7 @@ def _new_chunk(command: RelocateExtents) -> Sequence[NewChunk]:
     return (command.chunk,) if command.is_new else ()
 
 
-@leader_command(
-    RelocateExtents,
-    since=LEVEL_COMPACTION,
-    changes={},
-    shares=(),
-    new_chunks=_new_chunk,
-    versions={},
-    is_user_change=False,
-)
+@leader_command(RelocateExtents, changes={}, shares=(), new_chunks=_new_chunk, versions={}, is_user_change=False)
 def relocate_extents(parts: StateParts, command: RelocateExtents) -> RelocatedExtents:
     """Repoint whatever still uses the copied bytes. If nothing does, a new chunk stays uncommitted."""
     parts.require_index()

@@ -13,7 +13,6 @@ from typing import Final
 from dfs.errors import DfsError, InvalidArgument, ReadOnly
 from dfs.master.state.content import extents
 from dfs.master.state.handlers import content_commands, tree_steps
-from dfs.master.state.levels import LEVEL_RETAINED_REPLICAS
 from dfs.master.state.operations.declarations import mutation
 from dfs.master.state.operations.lookups import follow
 from dfs.master.state.operations.rights import NODE_ONLY
@@ -35,7 +34,6 @@ _DIRECTORY_COST: Final = 8  # of reading or replacing one directory of one snaps
 
 @mutation(
     m.RaiseRetainedStep,
-    since=LEVEL_RETAINED_REPLICAS,
     paths={"path": follow()},
     rights=NODE_ONLY,  # no quota limits retained files, so an access key could fill the cluster with their replicas
     seals=False,

@@ -13,7 +13,6 @@ from itertools import count
 from dfs.errors import InvalidArgument, LimitExceeded, TailOpen
 from dfs.master.state.cluster.schedules import SCHEDULES_MAX, Schedule
 from dfs.master.state.handlers.snapshot_commands import add_snapshot, check_new_snapshot, drop_snapshot, live_directory
-from dfs.master.state.levels import LEVEL_INTERVALS, LEVEL_SCHEDULES
 from dfs.master.state.operations.declarations import Change, leader_command, mutation
 from dfs.master.state.operations.lookups import follow
 from dfs.master.state.operations.rights import NODE_ONLY
@@ -37,7 +36,6 @@ class RunSchedule(m.Message, frozen=True, array_like=True):
 
 @mutation(
     m.SetSchedule,
-    since=LEVEL_SCHEDULES,
     paths={"path": follow()},
     rights=NODE_ONLY,
     seals=False,
@@ -55,7 +53,6 @@ def set_schedule(parts: StateParts, command: m.SetSchedule) -> m.ListSchedulesRe
 
 @mutation(
     m.SetSchedules,
-    since=LEVEL_INTERVALS,
     paths={"path": follow()},
     rights=NODE_ONLY,
     seals=False,
@@ -107,13 +104,7 @@ def _snapshots_path(command: RunSchedule) -> Sequence[str]:
 
 
 @leader_command(
-    RunSchedule,
-    since=LEVEL_SCHEDULES,
-    changes={_snapshots_path: Change.ENTRY},
-    shares=(),
-    new_chunks=None,
-    versions={},
-    is_user_change=False,
+    RunSchedule, changes={_snapshots_path: Change.ENTRY}, shares=(), new_chunks=None, versions={}, is_user_change=False
 )
 def run_schedule(parts: StateParts, command: RunSchedule) -> m.SnapshotReply | m.Done:
     schedule = parts.schedules.get(command.inode, command.period)

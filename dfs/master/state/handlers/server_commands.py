@@ -15,16 +15,10 @@ from dfs.master.state.handlers.legacy.hold_commands import hold_all
 from dfs.master.state.levels import (
     LEVEL_COMPACTION,
     LEVEL_CREATED,
-    LEVEL_DISKS,
     LEVEL_FIRST,
-    LEVEL_INLINE,
-    LEVEL_MACHINES,
     LEVEL_MIRRORS,
     LEVEL_PULL_NOTES,
-    LEVEL_SWEEP_TURNS,
     LEVEL_TIMELINES,
-    LEVEL_WRITERS,
-    LEVEL_YIELDING_TRASH,
 )
 from dfs.master.state.operations.declarations import leader_command
 from dfs.master.state.parts import TIME_MAX_MS, StateParts
@@ -34,9 +28,7 @@ from dfs.net.messages import Done, EmptyTrashReply
 from dfs.rules.ids import ServerId, id_text
 
 
-@leader_command(
-    commands.SetServerMode, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
-)
+@leader_command(commands.SetServerMode, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False)
 def set_server_mode(parts: StateParts, command: commands.SetServerMode) -> Done:
     server = _known(parts, command.server_id)
     if not 0 <= command.maintenance_until_ms <= TIME_MAX_MS:
@@ -47,9 +39,7 @@ def set_server_mode(parts: StateParts, command: commands.SetServerMode) -> Done:
     return Done()
 
 
-@leader_command(
-    commands.ForgetServer, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
-)
+@leader_command(commands.ForgetServer, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False)
 def forget_server(parts: StateParts, command: commands.ForgetServer) -> Done:
     """Remove a server that nothing refers to. The leader unregisters its replicas first, in bounded batches."""
     server_id = _known(parts, command.server_id).server_id
@@ -69,9 +59,7 @@ def forget_server(parts: StateParts, command: commands.ForgetServer) -> Done:
     return Done()
 
 
-@leader_command(
-    commands.TrimReplicas, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
-)
+@leader_command(commands.TrimReplicas, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False)
 def trim_replicas(parts: StateParts, command: commands.TrimReplicas) -> Done:
     """Unregister surplus replicas. Each chunk is rechecked here, so none survives fewer losses than promised."""
     for handle in command.handles:
@@ -81,9 +69,7 @@ def trim_replicas(parts: StateParts, command: commands.TrimReplicas) -> Done:
     return Done()
 
 
-@leader_command(
-    commands.SetBalance, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
-)
+@leader_command(commands.SetBalance, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False)
 def set_balance(parts: StateParts, command: commands.SetBalance) -> Done:
     if command.mode not in commands.BALANCE_MODES:
         raise InvalidArgument(f"unknown balance mode {command.mode}")
@@ -100,37 +86,19 @@ def _known(parts: StateParts, server_id: ServerId) -> RegisteredServer:
     return server
 
 
-@leader_command(
-    commands.PutServer, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
-)
+@leader_command(commands.PutServer, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False)
 def put_server(parts: StateParts, command: commands.PutServer) -> Done:
     parts.servers.put(RegisteredServer(command.server_id, command.name, command.address, command.rack))
     return Done()
 
 
-@leader_command(
-    commands.PutHardware,
-    since=LEVEL_MACHINES,
-    changes={},
-    shares=(),
-    new_chunks=None,
-    versions={},
-    is_user_change=False,
-)
+@leader_command(commands.PutHardware, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False)
 def put_hardware(parts: StateParts, command: commands.PutHardware) -> Done:
     parts.servers.put_hardware(_known(parts, command.server_id), command.boot_id, command.devices)
     return Done()
 
 
-@leader_command(
-    commands.ChangeReplicas,
-    since=LEVEL_FIRST,
-    changes={},
-    shares=(),
-    new_chunks=None,
-    versions={},
-    is_user_change=False,
-)
+@leader_command(commands.ChangeReplicas, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False)
 def change_replicas(parts: StateParts, command: commands.ChangeReplicas) -> Done:
     """Register and unregister replicas.
 
@@ -149,9 +117,7 @@ def change_replicas(parts: StateParts, command: commands.ChangeReplicas) -> Done
     return Done()
 
 
-@leader_command(
-    commands.MoveInline, since=LEVEL_INLINE, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
-)
+@leader_command(commands.MoveInline, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False)
 def move_inline(parts: StateParts, command: commands.MoveInline) -> Done:
     """Drop the inline data of each chunk that has a registered replica on all servers that the command lists."""
     for move in command.moves:
@@ -159,9 +125,7 @@ def move_inline(parts: StateParts, command: commands.MoveInline) -> Done:
     return Done()
 
 
-@leader_command(
-    commands.ExpireTrash, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
-)
+@leader_command(commands.ExpireTrash, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False)
 def expire_trash(parts: StateParts, command: commands.ExpireTrash) -> EmptyTrashReply:
     """Release expired trash entries in O(entries). Their subtrees are freed in bounded steps after each command."""
     parts.sweeps.step(parts.keeper)  # not after every command: a batch of them would stall the master
@@ -176,39 +140,21 @@ def expire_trash(parts: StateParts, command: commands.ExpireTrash) -> EmptyTrash
     return EmptyTrashReply(len(due), size, oldest_ms is not None and oldest_ms + parts.trash_keep_ms <= parts.clock_ms)
 
 
-@leader_command(
-    commands.ContinueSweep,
-    since=LEVEL_SWEEP_TURNS,
-    changes={},
-    shares=(),
-    new_chunks=None,
-    versions={},
-    is_user_change=False,
-)
+@leader_command(commands.ContinueSweep, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False)
 def continue_sweep(parts: StateParts, command: commands.ContinueSweep) -> Done:
     if parts.sweeps and command.limit > 0:
         parts.sweeps.take_turn(parts.keeper, command.turn, command.limit)
     return Done()
 
 
-@leader_command(
-    commands.ExpireKeyTrash,
-    since=LEVEL_YIELDING_TRASH,
-    changes={},
-    shares=(),
-    new_chunks=None,
-    versions={},
-    is_user_change=False,
-)
+@leader_command(commands.ExpireKeyTrash, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False)
 def expire_key_trash(parts: StateParts, command: commands.ExpireKeyTrash) -> EmptyTrashReply:
     accounts = parts.yielding_accounts(command.key_id)
     due = sorted({it for it in command.trash_ids if parts.trash.of_keys.is_charged(it, accounts)})
     return EmptyTrashReply(len(due), parts.namespace.purge(due), False)
 
 
-@leader_command(
-    commands.ForgetGarbage, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
-)
+@leader_command(commands.ForgetGarbage, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False)
 def forget_garbage(parts: StateParts, command: commands.ForgetGarbage) -> Done:
     record_collection(parts, command.handles)
     record_losses(parts, command.server_id, command.handles)
@@ -217,15 +163,7 @@ def forget_garbage(parts: StateParts, command: commands.ForgetGarbage) -> Done:
     return Done()
 
 
-@leader_command(
-    commands.BeginIncarnation,
-    since=LEVEL_WRITERS,
-    changes={},
-    shares=(),
-    new_chunks=None,
-    versions={},
-    is_user_change=False,
-)
+@leader_command(commands.BeginIncarnation, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False)
 def begin_incarnation(parts: StateParts, command: commands.BeginIncarnation) -> Done:
     if not 0 < command.incarnation <= WRITER_ID_MAX:
         raise InvalidArgument(f"incarnation ID {command.incarnation} is out of range")
@@ -233,15 +171,7 @@ def begin_incarnation(parts: StateParts, command: commands.BeginIncarnation) -> 
     return Done()
 
 
-@leader_command(
-    commands.FenceWriters,
-    since=LEVEL_WRITERS,
-    changes={},
-    shares=(),
-    new_chunks=None,
-    versions={},
-    is_user_change=False,
-)
+@leader_command(commands.FenceWriters, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False)
 def fence_writers(parts: StateParts, command: commands.FenceWriters) -> Done:
     """Mark the uncommitted chunks of abandoned uploads as impossible to commit.
 
@@ -257,23 +187,13 @@ def fence_writers(parts: StateParts, command: commands.FenceWriters) -> Done:
     return Done()
 
 
-@leader_command(
-    commands.FenceStrays, since=LEVEL_DISKS, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
-)
+@leader_command(commands.FenceStrays, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False)
 def fence_strays(parts: StateParts, _command: commands.FenceStrays) -> Done:
     parts.horizon_ms = max(parts.horizon_ms, min(parts.began_ms, parts.clock_ms))
     return Done()
 
 
-@leader_command(
-    commands.ExpireSessions,
-    since=LEVEL_FIRST,
-    changes={},
-    shares=(),
-    new_chunks=None,
-    versions={},
-    is_user_change=False,
-)
+@leader_command(commands.ExpireSessions, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False)
 def expire_sessions(parts: StateParts, command: commands.ExpireSessions) -> Done:
     if command.idle_ms < 1:
         raise InvalidArgument(f"session idle timeout must be positive, got {command.idle_ms} ms")
@@ -281,9 +201,7 @@ def expire_sessions(parts: StateParts, command: commands.ExpireSessions) -> Done
     return Done()
 
 
-@leader_command(
-    commands.SetOptions, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
-)
+@leader_command(commands.SetOptions, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False)
 def set_options(parts: StateParts, command: commands.SetOptions) -> Done:
     check_replication(command.replication)
     if not 0 <= command.trash_keep_ms <= TIME_MAX_MS:
@@ -296,9 +214,7 @@ def set_options(parts: StateParts, command: commands.SetOptions) -> Done:
     return Done()
 
 
-@leader_command(
-    commands.RaiseLevel, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
-)
+@leader_command(commands.RaiseLevel, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False)
 def raise_level(parts: StateParts, command: commands.RaiseLevel) -> Done:
     starts_compaction = parts.level < LEVEL_COMPACTION <= command.level
     if parts.level < LEVEL_MIRRORS <= command.level:

@@ -23,7 +23,7 @@ from dfs.errors import (
 )
 from dfs.master.state import error_texts
 from dfs.master.state.handlers.tree_commands import stat_reply
-from dfs.master.state.levels import LEVEL_ANY_SNAPSHOT, LEVEL_FIRST, LEVEL_INODES, LEVEL_NAMES, LEVEL_PULL_NOTES
+from dfs.master.state.levels import LEVEL_ANY_SNAPSHOT, LEVEL_INODES, LEVEL_NAMES, LEVEL_PULL_NOTES
 from dfs.master.state.operations.declarations import Change, mutation
 from dfs.master.state.operations.lookups import follow
 from dfs.master.state.operations.rights import NODE_ONLY
@@ -51,7 +51,6 @@ def _snapshot_path(command: m.CreateSnapshot | m.RemoveSnapshot) -> Sequence[str
 
 @mutation(
     m.CreateSnapshot,
-    since=LEVEL_FIRST,
     paths={"path": follow()},
     rights=NODE_ONLY,
     seals=True,
@@ -70,7 +69,6 @@ def create_snapshot(parts: StateParts, command: m.CreateSnapshot) -> m.SnapshotR
 
 @mutation(
     m.RemoveSnapshot,
-    since=LEVEL_FIRST,
     paths={"path": follow()},
     rights=NODE_ONLY,
     seals=False,
@@ -95,7 +93,6 @@ def _restore_source(command: m.RestoreSnapshot) -> str:
 
 @mutation(
     m.RestoreSnapshot,
-    since=LEVEL_FIRST,
     paths={"path": follow()},
     rights=NODE_ONLY,
     seals=True,
@@ -286,7 +283,6 @@ def _exchange(parts: StateParts, resolved: ResolvedPath, directory: Directory, s
 
 @mutation(
     m.SetQuota,
-    since=LEVEL_FIRST,
     paths={"path": follow()},
     rights=NODE_ONLY,
     seals=False,

@@ -13,7 +13,7 @@ from dfs.master.state.content.chunkmap import CHUNK_LENGTH_MAX
 from dfs.master.state.content.edits import Edit, EditKind
 from dfs.master.state.handlers.backup_commands import record_empty_seal
 from dfs.master.state.handlers.content_commands import clear_set_ids
-from dfs.master.state.levels import LEVEL_DISKS, LEVEL_FIRST, LEVEL_ID_SKIPS, LEVEL_INODES
+from dfs.master.state.levels import LEVEL_ID_SKIPS, LEVEL_INODES
 from dfs.master.state.operations.declarations import Change, leader_command
 from dfs.master.state.operations.version_effects import Effects
 from dfs.master.state.parts import StateParts
@@ -39,7 +39,6 @@ def _opening_effects(parts: StateParts, _sent: BeginTail, found: BeginTail) -> E
 
 @leader_command(
     BeginTail,
-    since=LEVEL_FIRST,
     changes={"path": Change.CONTENT},
     shares=(),
     new_chunks=None,
@@ -53,7 +52,6 @@ def begin_tail(parts: StateParts, command: BeginTail) -> Done:
 
 @leader_command(
     ReopenTail,
-    since=LEVEL_DISKS,
     changes={"path": Change.UNKNOWN},
     shares=(),
     new_chunks=None,
@@ -133,13 +131,7 @@ def _seal_effects(parts: StateParts, _sent: CommitTail, found: CommitTail) -> Ef
 
 
 @leader_command(
-    CommitTail,
-    since=LEVEL_FIRST,
-    changes={"path": Change.ENTRY},
-    shares=(),
-    new_chunks=None,
-    versions=_seal_effects,
-    is_user_change=False,
+    CommitTail, changes={"path": Change.ENTRY}, shares=(), new_chunks=None, versions=_seal_effects, is_user_change=False
 )
 def commit_tail(parts: StateParts, command: CommitTail) -> Done:
     """Add a sealed record-append chunk to its file. Only the first attempt succeeds; later ones get `Conflict`.
@@ -204,9 +196,7 @@ def _check_sealed(parts: StateParts, command: CommitTail, tail: TailRecord) -> N
             raise InvalidArgument(f"tail chunk {text} is on server {id_text(server_id)}, which is not registered")
 
 
-@leader_command(
-    ForgetAppenders, since=LEVEL_FIRST, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
-)
+@leader_command(ForgetAppenders, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False)
 def forget_appenders(parts: StateParts, command: ForgetAppenders) -> Done:
     if command.idle_ms < 1:
         raise InvalidArgument(f"appender idle timeout must be positive, got {command.idle_ms} ms")

@@ -11,19 +11,14 @@ from dfs.master.state.content import extents
 from dfs.master.state.file_extents import has_revision
 from dfs.master.state.levels import (
     LEVEL_ANY_SNAPSHOT,
-    LEVEL_ATTRIBUTES,
     LEVEL_EARLY_TIMES,
     LEVEL_EMPTY_TARGETS,
     LEVEL_EXPIRY,
-    LEVEL_FIRST,
     LEVEL_INODES,
     LEVEL_NAMES,
-    LEVEL_PRESERVING_COPIES,
-    LEVEL_WHITEOUTS,
-    LEVEL_YIELDING_DELETES,
 )
 from dfs.master.state.operations import effects, identities
-from dfs.master.state.operations.declarations import Change, Since, mutation
+from dfs.master.state.operations.declarations import Change, mutation
 from dfs.master.state.operations.lookups import follow, no_follow
 from dfs.master.state.operations.rights import (
     APPEND,
@@ -70,7 +65,6 @@ EMPTY_TRASH_MAX = 1_000  # entries released per EmptyTrash command
 
 @mutation(
     m.MakeDirectory,
-    since=LEVEL_FIRST,
     paths={"path": no_follow(is_shallow=True)},
     rights=on_path(APPEND),
     seals=False,
@@ -97,7 +91,6 @@ def make_directory(parts: StateParts, command: m.MakeDirectory) -> m.StatReply:
 
 @mutation(
     m.RemoveDirectory,
-    since=LEVEL_FIRST,
     paths={"path": no_follow()},
     rights=on_path(WRITE, is_entry=True),
     seals=False,
@@ -127,11 +120,6 @@ def remove_directory(parts: StateParts, command: m.RemoveDirectory) -> m.Done:
 
 @mutation(
     m.Delete,
-    since=Since(
-        LEVEL_FIRST,
-        refuses={"inode": LEVEL_ATTRIBUTES, "version": LEVEL_ATTRIBUTES},
-        drops={"yields_to": LEVEL_YIELDING_DELETES},
-    ),
     paths={"path": no_follow()},
     rights=Rights(
         lambda it: [need_unless_upload(WRITE, it.path, effects.aborts_own_upload, is_entry=True)],
@@ -191,15 +179,6 @@ def _rename_effects(parts: StateParts, _sent: m.Rename, found: m.Rename) -> Effe
 
 @mutation(
     m.Rename,
-    since=Since(
-        LEVEL_FIRST,
-        refuses={
-            "inode": LEVEL_ATTRIBUTES,
-            "version": LEVEL_ATTRIBUTES,
-            "target_version": LEVEL_ATTRIBUTES,
-            "whiteout": LEVEL_WHITEOUTS,
-        },
-    ),
     paths={"source": no_follow(), "target": no_follow()},
     rights=Rights(needs_to_move, confine=identities.own_whiteout),
     seals=True,
@@ -303,7 +282,6 @@ def _needs_to_copy(request: m.Copy) -> Sequence[Need]:
 
 @mutation(
     m.Copy,
-    since=Since(LEVEL_FIRST, refuses={"preserve": LEVEL_PRESERVING_COPIES}),
     paths={"source": follow(unless="recursive", on_deleted=True), "target": follow()},
     rights=Rights(_needs_to_copy),
     seals=True,
@@ -361,7 +339,6 @@ def check_copied_links(path: str, count: int) -> None:
 
 @mutation(
     m.Touch,
-    since=LEVEL_FIRST,
     paths={"path": follow(on_deleted=True)},
     rights=write_or_append(effects.touches_no_content),
     seals=False,
@@ -390,7 +367,6 @@ def touch(parts: StateParts, command: m.Touch) -> m.StatReply:
 
 @mutation(
     m.EmptyTrash,
-    since=LEVEL_FIRST,
     paths={},
     rights=NODE_ONLY,
     seals=False,

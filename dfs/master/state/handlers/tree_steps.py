@@ -13,8 +13,7 @@ from dfs.master.state import error_texts
 from dfs.master.state.content import extents
 from dfs.master.state.handlers import content_commands
 from dfs.master.state.handlers.tree_commands import check_copied_links, copier_for, require_expected
-from dfs.master.state.levels import LEVEL_PRESERVING_COPIES, LEVEL_RETAINED_REPLICAS, LEVEL_TREE_STEPS
-from dfs.master.state.operations.declarations import Change, Since, mutation
+from dfs.master.state.operations.declarations import Change, mutation
 from dfs.master.state.operations.lookups import follow, no_follow
 from dfs.master.state.operations.rights import APPEND, LIST, READ, WRITE, Need, Rights, on_path
 from dfs.master.state.operations.version_effects import by_handler
@@ -36,7 +35,6 @@ _CHARACTERS_PER_ENTRY: Final = 64  # of a path in a reply, which the session tab
 
 @mutation(
     m.CopyStep,
-    since=Since(LEVEL_TREE_STEPS, refuses={"preserve": LEVEL_PRESERVING_COPIES, "links": LEVEL_PRESERVING_COPIES}),
     paths={"source": follow(), "target": no_follow()},
     rights=Rights(lambda it: [Need(READ | LIST, it.source), Need(APPEND, it.target)]),
     seals=True,
@@ -137,7 +135,6 @@ def copied_paths(parts: StateParts) -> Iterator[str]:
 
 @mutation(
     m.SetReplicationStep,
-    since=Since(LEVEL_TREE_STEPS, refuses={"is_raise_only": LEVEL_RETAINED_REPLICAS}),
     paths={"path": follow()},
     rights=on_path(WRITE),
     seals=True,

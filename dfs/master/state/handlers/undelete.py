@@ -8,7 +8,7 @@ from dfs import errors
 from dfs.master.state import error_texts
 from dfs.master.state.handlers.tree_commands import mark_moved, record_move, stat_reply
 from dfs.master.state.implicit_directories import mark_implicit
-from dfs.master.state.levels import LEVEL_EMPTIED_DIRECTORIES, LEVEL_EXPIRY, LEVEL_FIRST, LEVEL_INODES
+from dfs.master.state.levels import LEVEL_EMPTIED_DIRECTORIES, LEVEL_EXPIRY, LEVEL_INODES
 from dfs.master.state.operations.declarations import Change, mutation
 from dfs.master.state.operations.lookups import LITERAL
 from dfs.master.state.operations.rights import WRITE, on_path
@@ -40,7 +40,6 @@ def _effects(parts: StateParts, _sent: m.Undelete, found: m.Undelete) -> Effects
 
 @mutation(
     m.Undelete,
-    since=LEVEL_FIRST,
     paths={"path": LITERAL},
     rights=on_path(WRITE, is_entry=True),
     seals=False,

@@ -14,7 +14,6 @@ from dfs import errors
 from dfs.master.state.commands import ExpireVersions
 from dfs.master.state.handlers import object_commands, tree_commands
 from dfs.master.state.implicit_directories import Pruner, mark_implicit, require_root
-from dfs.master.state.levels import LEVEL_TIMELINES, LEVEL_VERSIONS
 from dfs.master.state.operations.declarations import Change, leader_command, mutation
 from dfs.master.state.operations.lookups import LITERAL
 from dfs.master.state.operations.rights import GOVERN, LIST, WRITE, Need, Rights
@@ -43,7 +42,6 @@ def _needs_to_delete(request: m.DeleteVersions) -> Sequence[Need]:
 
 @mutation(
     m.DeleteVersions,
-    since=LEVEL_VERSIONS,
     paths={"entries": LITERAL},
     rights=Rights(_needs_to_delete),
     seals=True,
@@ -154,15 +152,7 @@ def _require_vacant(parts: StateParts, path: str) -> None:
     raise errors.AlreadyExists(f"the previous version of {shown(path)} cannot return: another entry is in its way")
 
 
-@leader_command(
-    ExpireVersions,
-    since=LEVEL_VERSIONS,
-    changes={},
-    shares=(),
-    new_chunks=None,
-    versions=by_handler,
-    is_user_change=False,
-)
+@leader_command(ExpireVersions, changes={}, shares=(), new_chunks=None, versions=by_handler, is_user_change=False)
 def expire_versions(parts: StateParts, command: ExpireVersions) -> m.Done:
     """Expired versions skip the trash, where an undelete would take them for the file that was deleted last."""
     parts.require_settled(command.root)
@@ -180,7 +170,6 @@ def expire_versions(parts: StateParts, command: ExpireVersions) -> m.Done:
 
 @mutation(
     m.ForgetPast,
-    since=LEVEL_TIMELINES,
     paths={"path": LITERAL},
     rights=Rights(lambda it: [Need(LIST | WRITE | (GOVERN if it.bypass else 0), it.path)]),
     seals=False,
@@ -206,7 +195,6 @@ def forget_past(parts: StateParts, command: m.ForgetPast) -> m.TreeStepReply:
 
 @mutation(
     m.ChangeVersion,
-    since=LEVEL_VERSIONS,
     paths={"path": LITERAL},
     rights=Rights(lambda it: [Need(WRITE | (GOVERN if it.bypass else 0), it.path)]),
     seals=True,

@@ -4,8 +4,7 @@ from typing import Final
 
 from dfs.errors import Conflict, InvalidArgument, LimitExceeded, NotADirectory, NotPermitted
 from dfs.master.state.handlers.tree_commands import existing, require_expected
-from dfs.master.state.levels import LEVEL_CONSENT, LEVEL_VERSIONS
-from dfs.master.state.operations.declarations import Change, Since, mutation
+from dfs.master.state.operations.declarations import Change, mutation
 from dfs.master.state.operations.lookups import follow
 from dfs.master.state.operations.rights import GOVERN, LIST, READ, WRITE, Need, Rights
 from dfs.master.state.operations.version_effects import by_handler
@@ -31,7 +30,6 @@ def _needs(request: m.SetVersioning) -> list[Need]:
 
 @mutation(
     m.SetVersioning,
-    since=Since(LEVEL_VERSIONS, refuses={"allow_compliance_days": LEVEL_CONSENT}),
     paths={"path": follow()},
     rights=Rights(_needs),
     seals=True,

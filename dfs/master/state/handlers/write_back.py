@@ -26,9 +26,9 @@ from dfs.master.state.handlers import late_changes
 from dfs.master.state.handlers.content_commands import check_replication, live_node, resolve_file, write_stored
 from dfs.master.state.handlers.directory_delegations import replenish
 from dfs.master.state.handlers.new_content import check_content, require_unreserved
-from dfs.master.state.levels import LEVEL_WORKING_SETS, LEVEL_WRITE_BACK
+from dfs.master.state.levels import LEVEL_WORKING_SETS
 from dfs.master.state.operations import identities
-from dfs.master.state.operations.declarations import COMMANDS, Handler, Since, mutation, select
+from dfs.master.state.operations.declarations import COMMANDS, Handler, mutation, select
 from dfs.master.state.operations.rights import APPEND, WRITE, Need, Rights
 from dfs.master.state.operations.version_effects import by_handler
 from dfs.master.state.parts import StateParts
@@ -55,7 +55,6 @@ class _Step(NamedTuple):
 
 @mutation(
     m.WriteBack,
-    since=Since(LEVEL_WRITE_BACK, refuses={"more_extents": LEVEL_WORKING_SETS}, drops={"sessions": LEVEL_WORKING_SETS}),
     paths={},
     rights=Rights(lambda _: (Need(APPEND | WRITE),), identities.own_delegate, needs_directory=False),
     seals=False,

@@ -1,7 +1,7 @@
 """The decorators that declare an operation on its handler, and the tables that they fill.
 
 An operation is a type of request to a master, or of command in the Raft log. Code that treats operations differently
-reads their declarations here, and keeps no list of message types. No property has a default.
+reads their declarations here, and keeps no list of message types. Only `since` has a default.
 
 Most properties of a command affect how its log entries replay. Once released, they can change only with a new feature
 level.
@@ -29,6 +29,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from dfs.master.state.levels import LEVEL_FIRST
 from dfs.master.state.operations.lookups import Lookup
 from dfs.master.state.operations.rights import NODE_ONLY, Rights
 from dfs.master.state.operations.version_effects import Effects, EffectsOf
@@ -71,6 +72,9 @@ class Since:
     level: int
     refuses: Mapping[str, int] = field(default_factory=dict)
     drops: Mapping[str, int] = field(default_factory=dict)
+
+
+RELEASED: Final = Since(LEVEL_FIRST)  # the previous release knows the command and all its fields
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -126,7 +130,7 @@ COMMANDS: Final[dict[type[m.Message], Command]] = {}  # complete once dfs.master
 def mutation[HandlerT: Handler](
     kind: type[m.Mutation],
     *,
-    since: int | Since,
+    since: int | Since = RELEASED,
     paths: Mapping[str, Lookup],
     rights: Rights | None,
     seals: bool | Callable[[Any], bool],
@@ -138,7 +142,7 @@ def mutation[HandlerT: Handler](
 ) -> Callable[[HandlerT], HandlerT]:
     """Declare the handler of a client's request that changes the replicated state.
 
-    - `since`: the feature level that the command needs.
+    - `since`: the feature level of a command or field that the previous release lacks. The next release removes it.
     - `paths`: each field that holds paths, and how they are resolved before the handler sees them.
     - `rights`: what an access key needs, or `NODE_ONLY`.
     - `seals`: whether the tails at and below its paths are sealed first. They must be if the command reads, moves or
@@ -177,7 +181,7 @@ def mutation[HandlerT: Handler](
 def leader_command[HandlerT: Handler](
     kind: type[m.Message],
     *,
-    since: int,
+    since: int | Since = RELEASED,
     changes: Mapping[Selector, Change],
     shares: Sequence[Selector],
     new_chunks: ChunkSelector | None,
@@ -193,7 +197,7 @@ def leader_command[HandlerT: Handler](
             is_audited=False,
             is_counted=False,
             handler=handler,
-            since=Since(since),
+            since=since if isinstance(since, Since) else Since(since),
             seals=False,
             changes=changes,
             shares=shares,

@@ -3,17 +3,9 @@
 from msgspec.structs import replace
 
 from dfs import errors
-from dfs.master.state.levels import (
-    LEVEL_ATTRIBUTES,
-    LEVEL_DELEGATIONS,
-    LEVEL_DRAFTS,
-    LEVEL_FIRST,
-    LEVEL_INODES,
-    LEVEL_WRITE_BACK,
-)
 from dfs.master.state.operations.declarations import COMMANDS, Change
 from dfs.net import messages as m
-from dfs.net.attributes import check_new, without_attributes, without_nanoseconds, without_stamps, without_umask
+from dfs.net.attributes import check_new, without_stamps, without_umask
 from dfs.rules.feature_level import LEVEL, LEVEL_PRIVATE_COPIES
 
 
@@ -35,10 +27,6 @@ def needed_level(command: m.Message) -> int:
     """Return the lowest feature level at which the leader may propose a command."""
     since = COMMANDS[type(command)].since
     levels = [level for name, level in since.refuses.items() if getattr(command, name) != _default(command, name)]
-    if isinstance(command, m.Mutation) and command.call.fence:
-        levels.append(LEVEL_DELEGATIONS)
-    if isinstance(command, m.Mutation) and command.call.under:
-        levels.append(LEVEL_WRITE_BACK)
     return max([since.level, *levels])
 
 
@@ -50,12 +38,6 @@ def in_logged_form[MutationT: m.Mutation](mutation: MutationT, level: int, repli
     declared = COMMANDS[type(mutation)]
     if getattr(mutation, "replication", None) == 0 and declared.makes(Change.CONTENT):
         mutation = replace(mutation, replication=replication)
-    if level < LEVEL_ATTRIBUTES and declared.since.level == LEVEL_FIRST:
-        mutation = without_attributes(mutation)
-    if level < LEVEL_INODES:
-        mutation = without_nanoseconds(mutation)
-    if level < LEVEL_DRAFTS:
-        mutation = _without_drafts(mutation)
     if level < LEVEL_PRIVATE_COPIES:
         mutation = without_umask(mutation)
     if not isinstance(mutation, m.ApplyPull):
@@ -64,12 +46,6 @@ def in_logged_form[MutationT: m.Mutation](mutation: MutationT, level: int, repli
         if level < needed:
             mutation = replace(mutation, **{name: _default(mutation, name)})
     return mutation
-
-
-def _without_drafts[MutationT: m.Mutation](mutation: MutationT) -> MutationT:
-    if isinstance(mutation, m.WriteBack):
-        return replace(mutation, changes=tuple(replace(it, draft=b"") for it in mutation.changes))
-    return replace(mutation, call=replace(mutation.call, draft=b"")) if mutation.call.draft else mutation
 
 
 def _default(command: m.Message, name: str) -> object:

@@ -1,4 +1,4 @@
-"""Every operation has one complete declaration, and the leader logs nothing that an older master cannot apply."""
+"""Every operation has one complete declaration."""
 
 import inspect
 from collections.abc import Callable, Iterator
@@ -11,16 +11,14 @@ from dfs.master.state import commands
 from dfs.master.state.handlers.relocation import RelocatedExtents, RelocateExtents
 from dfs.master.state.handlers.table import COMMANDS
 from dfs.master.state.operations.declarations import Change, leader_command, mutation, new_chunks_of, read, request
-from dfs.master.state.operations.levels import in_logged_form
 from dfs.master.state.operations.lookups import follow
 from dfs.master.state.operations.rights import ANY, NODE_ONLY, on_root
 from dfs.net import messages as m
 from dfs.net.messages import base
-from dfs.net.parts import LOCK_END, CallId, FileLock, NewAttributes, NewChunk
-from dfs.rules.feature_level import LEVEL
+from dfs.net.parts import CallId, NewAttributes, NewChunk
 from tests.support.sample_messages import sample
 
-CALL, HOLDER, LOCK = CallId(b"s" * 16, 1, 1), b"h" * 16, FileLock(1, 1, True, True, 0, LOCK_END)
+CALL = CallId(b"s" * 16, 1, 1)
 
 
 class Undeclared(m.Mutation, frozen=True, array_like=True):
@@ -85,7 +83,6 @@ def test_no_property_has_a_default(decorator: Callable[..., Any]) -> None:
 )
 def test_inconsistent_declaration_is_refused(kind: type[m.Mutation], wrong: dict[str, Any], text: str) -> None:
     valid = {
-        "since": 1,
         "paths": {},
         "rights": NODE_ONLY,
         "seals": False,
@@ -96,21 +93,3 @@ def test_inconsistent_declaration_is_refused(kind: type[m.Mutation], wrong: dict
     }
     with pytest.raises(TypeError, match=text):
         mutation(kind, **valid | wrong, is_user_change=True)(lambda _parts, _command: m.Done())
-
-
-@pytest.mark.parametrize(
-    ("sent", "known_count"),  # the number of fields in release formats 2 and 3
-    [
-        (m.LockFile(CALL, HOLDER, LOCK, True, waits=True, behind=LOCK), 4),
-        (m.KeepLocks(CALL, HOLDER, successor=b"n" * 16), 3),
-        (m.AppendExtents(CALL, "/f", (), (), seen=(1, 1)), 7),
-    ],
-    ids=["LockFile", "KeepLocks", "AppendExtents"],
-)
-def test_fields_of_level_4_are_not_logged_before_it(sent: m.Mutation, known_count: int) -> None:
-    assert in_logged_form(sent, LEVEL, 3) == sent
-    for level in (2, 3):
-        logged = m.encode(in_logged_form(sent, level, 3))
-        known = msgspec.msgpack.encode(msgspec.msgpack.decode(m.encode(sent))[:known_count])
-        commands.refuse_unknown(logged, known, "the command")  # as an older master does
-        assert msgspec.msgpack.decode(logged)[:known_count] == msgspec.msgpack.decode(known)

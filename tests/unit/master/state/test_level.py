@@ -19,7 +19,7 @@ from dfs.master.state.clients import sessions
 from dfs.master.state.clients.sessions import SessionTable
 from dfs.master.state.commands import Envelope, PutServer, RaiseLevel, SetBalance, decode_command, encode_command
 from dfs.master.state.handlers.table import COMMANDS
-from dfs.master.state.levels import LEVEL_ATTRIBUTES, LEVEL_FIRST, LEVEL_IMPORTS
+from dfs.master.state.levels import LEVEL_FIRST, LEVEL_IMPORTS
 from dfs.master.state.operations.declarations import Since
 from dfs.master.state.operations.levels import require_level
 from dfs.master.state.queries.listings import list_tree
@@ -268,10 +268,3 @@ def test_local_resource_error_propagates_instead_of_becoming_a_reply(
     monkeypatch.setattr(type(state._parts.servers), "put", short)
     with pytest.raises(error):
         state.apply_encoded(encode_command(2_000, command))
-
-
-def test_conditional_truncation_is_refused_while_a_master_may_ignore_the_condition() -> None:
-    require_level(LEVEL_FIRST, m.Truncate(_call(1), "/a", 0))
-    require_level(LEVEL_ATTRIBUTES, m.Truncate(_call(1), "/a", 0, version=7))
-    with pytest.raises(Unsupported):
-        require_level(LEVEL_FIRST, m.Truncate(_call(1), "/a", 0, version=7))

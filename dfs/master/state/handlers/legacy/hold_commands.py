@@ -1,7 +1,6 @@
 """The commands that exempt files from background compaction (dfs.master.state.old_formats.holds)."""
 
 from dfs.master.state.commands import HoldFile
-from dfs.master.state.levels import LEVEL_COMPACTION
 from dfs.master.state.old_formats.holds import ALL_FILES, HOLDS_MAX, HoldRow
 from dfs.master.state.operations.declarations import leader_command
 from dfs.master.state.parts import StateParts
@@ -13,9 +12,7 @@ def hold_all(parts: StateParts, until_ms: int) -> None:
     parts.holds.add(HoldRow(ALL_FILES, parts.namespace.next_id - 1, until_ms))
 
 
-@leader_command(
-    HoldFile, since=LEVEL_COMPACTION, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
-)
+@leader_command(HoldFile, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False)
 def hold_file(parts: StateParts, command: HoldFile) -> m.Done:
     parts.holds.expire(parts.clock_ms)
     if len(parts.holds) < HOLDS_MAX:
