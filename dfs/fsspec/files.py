@@ -20,7 +20,7 @@ from dfs.client.rpc.connections import ForkGuard
 from dfs.client.transactions import commit_together
 from dfs.client.write.failed_blocks import WRAPPERS, is_closed_by_failed_block
 from dfs.client.writer import StoredWhenClosed, TextWriter
-from dfs.errors import Conflict, DfsError, Unsupported
+from dfs.errors import Conflict, DfsError
 from dfs.fsspec.unclosed import Opening, release
 
 BUFFER_SIZE: Final = 256 * 1024  # bytes of readahead for small sequential reads
@@ -268,7 +268,7 @@ class WrittenText(TextWriter):
 
 
 class AtomicTransaction(Transaction):
-    """A transaction that commits its files atomically, or one by one if the cluster's feature level is too low."""
+    """A transaction that commits its files atomically."""
 
     files: deque[WrittenFile]
 
@@ -288,8 +288,6 @@ class AtomicTransaction(Transaction):
             if commit:
                 commit_together(whole, parents=self.fs.auto_mkdir)
                 self.files = deque(file for file in self.files if file.mode == "ab")
-        except Unsupported:
-            pass
         except BaseException:
             super().complete(commit=False)
             raise

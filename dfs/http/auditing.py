@@ -1,7 +1,6 @@
 """What a gateway tells the masters' audit log: the HTTP client behind each change, and the requests that it denies."""
 
 import threading
-import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -13,7 +12,7 @@ from msgspec.structs import replace
 from dfs.client import DfsClient
 from dfs.client.core import Core
 from dfs.client.rpc.interceptors import Interceptor, Send
-from dfs.errors import DfsError, Unsupported
+from dfs.errors import DfsError
 from dfs.http.messages import Request
 from dfs.net import messages as m
 from dfs.net.attributes import UMASK
@@ -23,7 +22,6 @@ from dfs.runtime.clock import Deadline
 from dfs.runtime.log import get_logger
 from dfs.system.waits import Event
 
-OLD_MASTER_S: Final = 60.0  # for which mutations are sent as they are, after a master has refused to unwrap one
 REPORT_EVERY_S: Final = 0.2
 REPORT_TIMEOUT_S: Final = 2.0
 QUEUED_MAX: Final = 100  # denials of one key, or of all unauthenticated clients, that wait; further ones are counted
@@ -45,35 +43,19 @@ def on_behalf_of(request: Request) -> Iterator[None]:
 
 
 class ForwardHttpOrigin(Interceptor):
-    """Sends each mutation with its HTTP client's address, unless the leader runs a release that does not know this."""
+    """Sends each mutation with its HTTP client's address."""
 
     def __init__(self, secret: ClusterKey, key_id: bytes) -> None:
         self._secret, self._key_id = secret, key_id
-        self._plain_until_s = 0.0
 
     def wrap_send(self, send: Send) -> Send:
         def send_forwarded(message: m.Message, deadline: Deadline) -> tuple[m.Message, bool]:
             origin = _origin.get()
-            if origin is None or not isinstance(message, m.Mutation) or time.monotonic() < self._plain_until_s:
+            if origin is None or not isinstance(message, m.Mutation):
                 return send(message, deadline)
-            reply, was_resent = send(forwarded(self._secret, self._key_id, message, origin), deadline)
-            if not _is_unsupported(reply):
-                return reply, was_resent
-            try:
-                reply, was_resent_again = send(message, deadline)  # with the same call ID, so it is applied once
-            except DfsError as error:
-                if was_resent:
-                    error.details["may_have_happened"] = "yes"
-                raise
-            if not _is_unsupported(reply):
-                self._plain_until_s = time.monotonic() + OLD_MASTER_S
-            return reply, was_resent or was_resent_again
+            return send(forwarded(self._secret, self._key_id, message, origin), deadline)
 
         return send_forwarded
-
-
-def _is_unsupported(reply: m.Message) -> bool:
-    return isinstance(reply, m.ErrorReply) and isinstance(reply.error(), Unsupported)
 
 
 class UsualUmask(Interceptor):
@@ -155,8 +137,6 @@ class DenialReporter:
             report = m.ReportDenials(tuple(self._unsent[: m.REPORTED_DENIALS_MAX]))
             try:
                 self._node._core.masters.call(report, m.Done, Deadline.after(REPORT_TIMEOUT_S))
-            except Unsupported:  # the leader runs an older release
-                pass
             except DfsError:
                 return False
             del self._unsent[: m.REPORTED_DENIALS_MAX]

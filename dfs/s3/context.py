@@ -12,13 +12,12 @@ from dfs.errors import Conflict, LimitExceeded, LinkLoop, NotADirectory, NotFoun
 from dfs.net.messages import VersioningSettings
 from dfs.net.parts import FileStatus, Kind
 from dfs.net.stamps import NULL_ID
-from dfs.rules.feature_level import LEVEL_BUCKET_SETTINGS, LEVEL_VERSIONS
 from dfs.s3.accounts import Account
 from dfs.s3.bucket_settings import BucketSettings, Setting, StoredKind, may_configure
 from dfs.s3.credentials import Credential
 from dfs.s3.denials import Denials
 from dfs.s3.protocol.documents import element, fields
-from dfs.s3.protocol.errors import S3Error, not_implemented
+from dfs.s3.protocol.errors import S3Error
 from dfs.s3.protocol.payload import Payload
 from dfs.s3.protocol.request import S3Request
 from dfs.s3.public_access import PublicAccess
@@ -96,17 +95,6 @@ class Context:
         key_root = self.account.record.root
         return key_root if paths.is_below(key_root, bucket) else bucket
 
-    @property
-    def has_versions(self) -> bool:
-        return core_of(self.client).has_feature_level(LEVEL_VERSIONS)
-
-    def require_versions(self) -> None:
-        self._require_level(LEVEL_VERSIONS, "versioning and object lock")
-
-    def _require_level(self, level: int, feature: str) -> None:
-        if not core_of(self.client).has_feature_level(level):
-            raise not_implemented(f"{feature} below feature level {level}; run `dfs admin finish-upgrade`")
-
     def versioning(self) -> VersioningSettings:
         """Ask the masters for the settings that apply to the request's object, or without a key to its bucket."""
         tree, key = self.bucket, self.request.key
@@ -138,7 +126,6 @@ class Context:
 
     def store_setting(self, kind: StoredKind, content: bytes) -> None:
         """Store a setting of the bucket, which from now on acts as the request's access key."""
-        self._require_level(LEVEL_BUCKET_SETTINGS, "bucket settings")
         setting = Setting(self.account.record.key_id, self.require_bucket().inode, content)
         with self._changing_settings():
             self.buckets.store(self.request.bucket, kind, setting)

@@ -32,7 +32,6 @@ from dfs.errors import (
     NotFound,
     NotPermitted,
     ReadOnly,
-    Unsupported,
 )
 from dfs.net import messages as m
 from dfs.net.directory_keys import is_stored
@@ -117,10 +116,7 @@ def next_pass(progress: Progress, rules_digest: bytes, day_start_ms: int) -> Pro
 
 def cluster_time_ms(node: DfsClient) -> int:
     """Return the time by which the masters date files. Raise `ConfigError` if this machine's clock is far behind it."""
-    try:
-        now_ms = core_of(node).ask(m.GetTime(), m.GetTimeReply).time_ms
-    except Unsupported:  # the leader runs an earlier release, so no bucket has rules and only idle uploads expire
-        now_ms = node.keys.now_ms()
+    now_ms = core_of(node).ask(m.GetTime(), m.GetTimeReply).time_ms
     if (lead_ms := now_ms - int(time.time() * 1000)) > CLOCK_LEAD_MAX_MS:
         raise ConfigError(
             f"the cluster time is {rough_duration(lead_ms)} ahead of the gateway's clock, so nothing expires; correct "

@@ -1,7 +1,7 @@
 """Finds or creates the access key that each of the operator's S3 credentials acts as.
 
-A key that the environment's credentials created below feature level 6 lacks `govern`, also after the upgrade; to give
-them that right, move them to a new section of the credentials file.
+A key that the environment's credentials created before release 0.6.0 lacks `govern`. To give them that right, move
+them to a new section of the credentials file.
 """
 
 import hashlib
@@ -13,7 +13,7 @@ from typing import Final
 from dfs import paths
 from dfs.client import DfsClient
 from dfs.client.calls.startup import once_accepted
-from dfs.errors import AlreadyExists, ConfigError, InvalidArgument, NotFound, Unsupported
+from dfs.errors import AlreadyExists, ConfigError, InvalidArgument, NotFound
 from dfs.net.messages import KeyRecord, KeyRights, KeyState
 from dfs.net.security.access_key import KEY_ID_SIZE
 from dfs.runtime.log import get_logger
@@ -134,7 +134,7 @@ def _own_key(node: DfsClient, root: str, choice: Choice) -> KeyRecord:
             node.keys.get(key_id)
             break
         with suppress(AlreadyExists, InvalidArgument):  # the name is taken or invalid, or another gateway was faster
-            _create_own_key(node, name, root, key_id)
+            once_accepted(partial(node.keys.create, name, root, "read,list,write,govern", key_id=key_id))
     key = node.keys.get(key_id)
     if not paths.is_below(root, key.root):
         raise ConfigError(
@@ -143,14 +143,6 @@ def _own_key(node: DfsClient, root: str, choice: Choice) -> KeyRecord:
             "with --credentials"
         )
     return key
-
-
-def _create_own_key(node: DfsClient, name: str, root: str, key_id: bytes) -> None:
-    """Create a key with all rights that the cluster knows. A new cluster has its feature level only after a moment."""
-    try:
-        once_accepted(partial(node.keys.create, name, root, "read,list,write,govern", key_id=key_id))
-    except InvalidArgument, Unsupported:
-        once_accepted(partial(node.keys.create, name, root, "read,list,write", key_id=key_id))
 
 
 def refusals(node: DfsClient, choices: Sequence[Choice]) -> Iterator[str]:

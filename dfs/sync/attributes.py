@@ -44,8 +44,7 @@ class Preserve(NamedTuple):
     owners: bool = False
     groups: bool = False
     allowed_groups: Collection[int] | None = None  # the groups that the user may assign; None: all
-    nanoseconds: bool = False  # the cluster stores nanoseconds, so they are compared
-    time_ms_min: int = TIME_MS_MIN  # the earliest time that the cluster stores
+    nanoseconds: bool = False  # the local file system stores nanoseconds, so they are compared
     xattrs: bool = False
     acls: bool = False
     is_privileged: bool = False  # extended attributes outside `user.` can be copied too
@@ -84,9 +83,8 @@ class Update(NamedTuple):
 ListAttributes = Callable[[str], Mapping[str, Attributes]]
 
 
-def _times_ms(source: Attributes, target: Attributes, preserve: Preserve) -> tuple[int, int]:
-    min_ms = preserve.time_ms_min
-    return compared_ms(source.mtime_us // 1000, min_ms), compared_ms(target.mtime_us // 1000, min_ms)
+def _times_ms(source: Attributes, target: Attributes) -> tuple[int, int]:
+    return compared_ms(source.mtime_us // 1000), compared_ms(target.mtime_us // 1000)
 
 
 def _is_copy(source: Attributes, target: Attributes, preserve: Preserve) -> bool:
@@ -96,7 +94,7 @@ def _is_copy(source: Attributes, target: Attributes, preserve: Preserve) -> bool
         return False
     if kind != stat.S_IFREG:
         return True
-    source_ms, target_ms = _times_ms(source, target, preserve)
+    source_ms, target_ms = _times_ms(source, target)
     return source_ms == target_ms or (source.size == target.size and preserve.comparison.accepts(source_ms, target_ms))
 
 
@@ -109,7 +107,7 @@ def _sets_time(source: Attributes, target: Attributes, preserve: Preserve) -> bo
     if not preserve.times:
         return False
     if stat.S_ISREG(source.mode) or preserve.comparison.window_s is not None:
-        return not preserve.comparison.is_same_time(*_times_ms(source, target, preserve))
+        return not preserve.comparison.is_same_time(*_times_ms(source, target))
     has_other_rest = preserve.nanoseconds and source.mtime_rest_ns != target.mtime_rest_ns
     return source.mtime_us != target.mtime_us or has_other_rest
 
@@ -119,12 +117,11 @@ def changes_for(source: Attributes, target: Attributes, preserve: Preserve) -> N
 
     Also return None for a device, for entries of different types, and for regular files that differ.
     """
-    kind, mtime_us, rest_ns, min_ms = stat.S_IFMT(source.mode), None, 0, preserve.time_ms_min
+    kind, mtime_us, rest_ns, min_us = stat.S_IFMT(source.mode), None, 0, TIME_MS_MIN * 1000
     if not _is_copy(source, target, preserve):
         return None
     source, target = (
-        side._replace(mtime_us=min_ms * 1000, mtime_rest_ns=0) if side.mtime_us < min_ms * 1000 else side
-        for side in (source, target)
+        side._replace(mtime_us=min_us, mtime_rest_ns=0) if side.mtime_us < min_us else side for side in (source, target)
     )
     if _sets_time(source, target, preserve):
         mtime_us, rest_ns = split_time(source.mtime_us * 1000 + source.mtime_rest_ns)

@@ -10,10 +10,8 @@ from pathlib import Path, PurePath
 from typing import Final, NamedTuple
 
 from dfs import paths
-from dfs.errors import DfsError, LimitExceeded, Unsupported
+from dfs.errors import DfsError, LimitExceeded
 from dfs.net.messages import KeyRights
-from dfs.net.parts import TIME_MS_MIN
-from dfs.rules.feature_level import LEVEL_INODES
 from dfs.rules.small_data import PACKED_FILE_SIZE_MAX
 from dfs.sync.attributes import NO_CHANGES, Attributes, ListAttributes, Preserve, Update, plan_attributes
 from dfs.sync.links.followed import FollowedLinks, LocalLinks, RemoteLinks
@@ -126,7 +124,7 @@ class Direction(abc.ABC):
     def _count_ahead(self) -> Iterator[int]:
         """Yield the sizes that the plan has not reached. This omits `names`, which would write to the local disk."""
         local, remote = self._listers()
-        plan_options = self.plan_options._replace(time_ms_min=self.time_ms_min)
+        plan_options = self.plan_options
         if self.names.local.is_foreign(""):  # it may round times
             window_s = max(plan_options.comparison.window_s or 0, TIME_STEP_MS_MAX // 1000)
             plan_options = plan_options._replace(comparison=plan_options.comparison._replace(window_s=window_s))
@@ -139,17 +137,8 @@ class Direction(abc.ABC):
                 one_pass()
 
     @cached_property
-    def feature_level(self) -> int:
-        return self.client.cluster_status().level
-
-    @cached_property
-    def time_ms_min(self) -> int:
-        """The earliest modification time that the cluster stores."""
-        return self.client.stored_time_ns(TIME_MS_MIN * 1_000_000) // 1_000_000
-
-    @cached_property
     def names(self) -> SyncNames:
-        return SyncNames(self.local, self.plan_options._replace(time_ms_min=self.time_ms_min))
+        return SyncNames(self.local, self.plan_options)
 
     @cached_property
     def is_append_only(self) -> bool:
@@ -275,9 +264,8 @@ class Direction(abc.ABC):
                 self.begin_changes()
 
         listers = partial(listed, list_source), partial(listed, list_target)
-        plan_options = self.plan_options._replace(time_ms_min=self.time_ms_min)
-        match = self.names.for_download if plan_options.is_target_local else self.names.for_upload
-        steps = plan_tree(*listers, plan_options, protection, check_roots, match)
+        match = self.names.for_download if self.plan_options.is_target_local else self.names.for_upload
+        steps = plan_tree(*listers, self.plan_options, protection, check_roots, match)
         failed_prefix = "/"  # a directory that could not be created: a symbolic link out of the tree may have its name
         for step in _additions(steps) if self.is_append_only else steps:
             self.transfer.reporter.expect(self._total.add(step))
@@ -463,8 +451,8 @@ class Direction(abc.ABC):
             list_remote = partial(self._links.attributes, list_remote)
         remote = partial(self._list_attributes, list_remote)
         sides = ((local_root, remote_root), local, remote) if is_upload else ((remote_root, local_root), remote, local)
-        has_nanoseconds = preserve.times and self.feature_level >= LEVEL_INODES and not self.names.local.is_foreign("")
-        preserve = preserve._replace(nanoseconds=has_nanoseconds, time_ms_min=self.time_ms_min)
+        has_nanoseconds = preserve.times and not self.names.local.is_foreign("")
+        preserve = preserve._replace(nanoseconds=has_nanoseconds)
         if not self.plan_options.by_content:  # with -c, the content pass has given each copy its exact time
             preserve = preserve._replace(comparison=self.plan_options.comparison)
         for planned in plan_attributes(*sides, preserve, self.plan_options.rules):
@@ -529,8 +517,7 @@ class Direction(abc.ABC):
                 self.set_attributes(update)
         except FileNotFoundError:
             pass  # removed concurrently
-        except (PermissionError, Unsupported) as error:
-            # A FAT disk, another user's directory, or a cluster that has not finished its upgrade. The data is there.
+        except PermissionError as error:  # a FAT disk, or another user's directory; the data is there
             if not self._refused:
                 self._refused.append(
                     f"{update.path or '.'}: {error if isinstance(error, DfsError) else error.strerror}"

@@ -16,7 +16,6 @@ from dfs.client.unpacking import UnpackEvents, UnpackItem, is_packable
 from dfs.errors import DfsError, InvalidArgument, InvalidName, NotADirectory, NotFound
 from dfs.net.messages import LocateManyReply
 from dfs.net.parts import FileStatus, Kind
-from dfs.rules.feature_level import LEVEL_INODES
 from dfs.rules.formatting import count_text
 from dfs.rules.inheritance import is_private
 from dfs.rules.partial_names import is_partial_file, partial_file_name
@@ -114,7 +113,7 @@ class Download(Direction):
         """Refuse to delete or replace any file for a source that looks like a cluster that has lost its data."""
         if self.plan_options.is_forced or not (is_foreign or is_empty) or not presence.is_dir(self.local):
             return
-        plan_options = self.plan_options._replace(is_forced=True, time_ms_min=self.time_ms_min)
+        plan_options = self.plan_options._replace(is_forced=True)
         steps = plan_tree(
             self.list_remote, self.list_local, plan_options, self.protection, None, self.names.for_download
         )
@@ -165,8 +164,7 @@ class Download(Direction):
 
     def _is_valid_name(self, path: str) -> bool:
         try:
-            has_escapes = path.isascii() or self.feature_level >= LEVEL_INODES
-            return paths.split(self.remote_path(path), has_escapes)[-1] != paths.SNAPSHOTS
+            return paths.split(self.remote_path(path))[-1] != paths.SNAPSHOTS
         except InvalidName:
             return False
 

@@ -152,7 +152,7 @@ class SyncNames:
 
     def _is_copy(self, directory: str, remote: Entry, local: Entry) -> bool:
         local = self._with_exact_time(directory, local, remote)
-        return remote.type is local.type and is_unchanged(remote, local, self._options.time_ms_min)
+        return remote.type is local.type and is_unchanged(remote, local)
 
     def _with_exact_times(self, directory: str, local: dict[str, Entry], remote: Listing) -> Listing:
         for name, entry in local.items():

@@ -42,7 +42,7 @@ class RemoteTree:
                 self._set_page(following.result())
             if path not in self._page:  # the first request, or the caller skipped the prefetched page
                 self._set_page(self._fetch(path))
-        except NotFound, NotADirectory, Unsupported:
+        except NotFound, NotADirectory, Unsupported:  # `MemoryClient` has no pages
             self._next = None
         found = self._page.pop(path, None)
         if found is None or found.is_long or b"" in found.links:  # a page does not give the type of a special file

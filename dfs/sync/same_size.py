@@ -3,9 +3,9 @@
 from pathlib import Path
 
 from dfs.client import DfsClient
-from dfs.errors import Conflict, Unsupported
+from dfs.errors import Conflict
 from dfs.sync.local_tree import time_ms
-from dfs.sync.plan import EPOCH_MS, Entry
+from dfs.sync.plan import Entry
 
 
 def has_same_content(client: DfsClient, remote: str, local: Path) -> bool:
@@ -25,7 +25,4 @@ def set_remote_time(client: DfsClient, path: str, source: Path, entry: Entry) ->
     status = source.stat()
     if (status.st_size, time_ms(status)) != (entry.size, entry.time_ms):
         raise Conflict(f"{str(source)!r} changed while it was read; run the sync again")
-    try:
-        client.utime(path, ns=(status.st_mtime_ns, status.st_mtime_ns))
-    except Unsupported:  # feature level 1 stores milliseconds
-        client.touch(path, mtime_ms=max(EPOCH_MS, entry.time_ms), no_create=True)
+    client.utime(path, ns=(status.st_mtime_ns, status.st_mtime_ns))

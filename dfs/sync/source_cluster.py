@@ -87,7 +87,7 @@ def _record_in_parent(target: Path, value: bytes) -> bool:
 
 
 def _identity(client: object) -> int | None:
-    """Return the cluster's identity: 0 below feature level 4, and None if an old master or a fake does not tell it."""
+    """Return the cluster's identity, or None for a client without masters."""
     if not isinstance(client, DfsClient):
         return None
     core = core_of(client)

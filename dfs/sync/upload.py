@@ -20,10 +20,8 @@ from dfs.errors import (
     LocalError,
     LocalNotFound,
     NotFound,
-    Unsupported,
 )
 from dfs.net.parts import CONTENT_XATTRS, NewAttributes, split_time
-from dfs.rules.feature_level import LEVEL_INODES
 from dfs.rules.inheritance import is_private
 from dfs.sync.attributes import Update
 from dfs.sync.direction import Direction
@@ -47,11 +45,6 @@ class Upload(Direction):
             raise LocalNotFound(f"{str(self.local)!r} does not exist")
         if not presence.is_dir(self.local):
             raise LocalNotFound(f"{str(self.local)!r} is a file; use `dfs put`")
-        if self.plan_options.hard_links and self.feature_level < LEVEL_INODES:
-            raise Unsupported(
-                f"-H requires feature level {LEVEL_INODES}; omit it, or upgrade all nodes and run "
-                "`dfs admin finish-upgrade`"
-            )
         if not self.options.is_dry:
             with contextlib.suppress(AlreadyExists):  # `make_root` explains that the target is a file
                 self._make_early("")
@@ -103,7 +96,7 @@ class Upload(Direction):
             mtime_us, rest_ns = split_time(self.client.stored_time_ns(status.st_mtime_ns))
             new = replace(new, mtime_us=mtime_us, mtime_rest_ns=rest_ns)
         if preserve.has_xattrs:  # dropping the others removes an inherited ACL
-            xattrs = initial_xattrs(self.client, self.local_entry(path), preserve)
+            xattrs = initial_xattrs(self.local_entry(path), preserve)
             new = replace(new, xattrs=xattrs, drops_xattrs=preserve.acls)
         uid, gid = status.st_uid if preserve.owners else None, status.st_gid
         return replace(new, uid=uid, gid=gid if preserve.may_set_group(gid) else None)
@@ -126,7 +119,7 @@ class Upload(Direction):
         options: dict[str, Any] = {
             "overwrite": not self.is_append_only,
             "parents": True,
-            "mtime_ms": max(EPOCH_MS, time_ms(status)),  # for feature level 1, which ignores `attributes`
+            "mtime_ms": max(EPOCH_MS, time_ms(status)),  # for `MemoryClient`, which ignores `attributes`
             "attributes": new if preserved.gid is None else replace(new, gid=status.st_gid),
         }
         if any(name.startswith(CONTENT_XATTRS) for name, _ in new.xattrs):  # verified by an earlier read

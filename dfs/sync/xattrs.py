@@ -15,11 +15,10 @@ from typing import Final
 
 from dfs.client import DfsClient
 from dfs.client.namespace import core_of
-from dfs.errors import Conflict, InvalidArgument, LocalError, Unsupported
+from dfs.errors import Conflict, InvalidArgument, LocalError
 from dfs.net.attributes import removal
 from dfs.net.parts import PORTABLE_XATTR, FileStatus, NewAttributes
 from dfs.paths import basename, from_local, to_local
-from dfs.rules.feature_level import LEVEL_OBJECTS
 from dfs.sync.attributes import Preserve, XattrChanges, Xattrs
 from dfs.system import presence
 from dfs.system.extended_attributes import get_xattr, list_xattrs, set_xattr
@@ -103,13 +102,13 @@ def set_remote_xattrs(client: DfsClient, path: str, changes: XattrChanges, *, fo
         new = portable.REMOVAL
     elif stat.S_ISREG(status.mode):
         with client.open(path) as file:
-            status, new = file.status, _converted(client, encoded, file.size, file.read, name, file.status.mtime_us)
+            status, new = file.status, _converted(encoded, file.size, file.read, name, file.status.mtime_us)
     else:
-        new = _converted(client, encoded, 0, bytes, name, status.mtime_us)
+        new = _converted(encoded, 0, bytes, name, status.mtime_us)
     client.set_attributes(path, new, follow_symlinks=follow_symlinks, inode=status.inode, version=status.version)
 
 
-def initial_xattrs(client: DfsClient, path: Path, preserve: Preserve) -> tuple[tuple[str, bytes | None], ...]:
+def initial_xattrs(path: Path, preserve: Preserve) -> tuple[tuple[str, bytes | None], ...]:
     """Return the attributes with which to create the copy of a local entry. See `UnchangedFile` for its content."""
     xattrs = dict(local_xattrs(path, preserve))
     if not portable.is_metadata(xattrs.get(PORTABLE_XATTR, b"")):
@@ -118,16 +117,12 @@ def initial_xattrs(client: DfsClient, path: Path, preserve: Preserve) -> tuple[t
     with contextlib.suppress(InvalidArgument), io.BytesIO() if presence.is_dir(path) else path.open("rb") as file:
         size = 0 if presence.is_dir(path) else os.fstat(file.fileno()).st_size
         mtime_us = path.stat().st_mtime_ns // 1000
-        converted = dict(_converted(client, encoded, size, file.read, from_local(path.name), mtime_us).xattrs)
+        converted = dict(_converted(encoded, size, file.read, from_local(path.name), mtime_us).xattrs)
         xattrs |= {name: value for name, value in converted.items() if value is not None}
     return tuple(xattrs.items())  # the attribute pass reports invalid metadata
 
 
-def _converted(
-    client: DfsClient, encoded: bytes, size: int, read: Callable[[int], bytes], name: str, mtime_us: int
-) -> NewAttributes:
-    if not core_of(client).has_feature_level(LEVEL_OBJECTS):  # the metadata would outlive the content
-        raise Unsupported(f"S3 metadata requires feature level {LEVEL_OBJECTS}")
+def _converted(encoded: bytes, size: int, read: Callable[[int], bytes], name: str, mtime_us: int) -> NewAttributes:
     value = portable.decode(encoded)
     verified = portable.verify(value, size, read)
     applies = portable.applies_to(value, verified, name, mtime_us)

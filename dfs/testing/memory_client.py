@@ -196,7 +196,7 @@ class MemoryClient(MemoryPacking):
             yield _renamed(entry, paths.basename(entry.path))
 
     def list_directories(self, path: str, start: str = "") -> ListDirectoriesReply:
-        """Raise `Unsupported`, like a master that is too old for this request."""
+        """Raise `Unsupported`; use `list` or `walk`."""
         raise Unsupported(f"MemoryClient does not support list_directories: {path!r}, {start!r}")
 
     def walk(self, path: str) -> Iterator[tuple[str, FileStatus]]:
@@ -312,7 +312,7 @@ class MemoryClient(MemoryPacking):
         self.touch(path, mtime_ms=max(1, kept_time_us(ns[1]) // 1000), no_create=True)
 
     def stored_time_ns(self, time_ns: int) -> int:
-        """Clamp a time as a cluster below feature level 4 does."""
+        """Clamp a time to the years 1970 to 9999."""
         return kept_time_ns(max(0, time_ns))
 
     def set_replication(self, path: str, replication: int, *, recursive: bool = False, retained: bool = False) -> int:  # noqa: ARG002

@@ -16,13 +16,12 @@ from dfs.client.namespace import core_of
 from dfs.client.object_metadata import portable
 from dfs.client.object_metadata.record import metadata_of
 from dfs.documents import Json, file_json
-from dfs.errors import NotFound, Unsupported
+from dfs.errors import NotFound
 from dfs.health.checks.buckets import why_inactive
 from dfs.health.observation import BucketSetting
 from dfs.http.auditing import ForwardingClient
 from dfs.net.messages import KeyRecord
 from dfs.net.parts import FileStatus, Kind
-from dfs.rules.feature_level import LEVEL_BUCKET_SETTINGS
 from dfs.s3.bucket_settings import BucketSettings, Setting, SettingKind, bucket_status, may_configure, settings_of
 from dfs.s3.protocol import cors, lifecycle
 from dfs.s3.protocol.bucket_policy import Policy, stored_policy
@@ -191,8 +190,6 @@ class Buckets:
         self, call: Call, kind: SettingKind, content_of: Callable[[_Change, str, bytes | None], bytes | None]
     ) -> Json:
         change, status = call.body(_Change), self._bucket(call)
-        if not core_of(self._node).has_feature_level(LEVEL_BUCKET_SETTINGS):
-            raise Unsupported(f"bucket settings need feature level {LEVEL_BUCKET_SETTINGS}; finish the upgrade")
         if change.version != _version(status):
             raise WebError(409, "conflict", "the settings of the bucket have changed; open them again")
         name, old = paths.basename(status.path), settings_of(status).get(kind)

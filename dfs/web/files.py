@@ -9,14 +9,12 @@ from typing import BinaryIO, Final, cast
 
 from dfs import paths
 from dfs.client import DfsClient
-from dfs.client.namespace import core_of
 from dfs.documents import Json, fields, file_json, trash_entry_json, versioning_json
 from dfs.errors import AlreadyExists, NotFound
 from dfs.http.messages import Response
 from dfs.http.pieces import PIECE_SIZE
 from dfs.net.messages import VERSIONED_PAGE_MAX
 from dfs.net.parts import FileStatus, Kind
-from dfs.rules.feature_level import LEVEL_OBJECT_LINKS
 from dfs.web.buckets import Buckets
 from dfs.web.calls import Call, Routes
 from dfs.web.downloads import send_file
@@ -119,9 +117,9 @@ def upload(call: Call) -> Json:
     if not call.request.has_length:
         raise WebError(411, "length_required", "an upload needs a Content-Length header")
     body = cast("BinaryIO", _BodyStream(call.session, call.request.body))
-    if (version := call.number("version")) and core_of(call.client).has_feature_level(LEVEL_OBJECT_LINKS):
+    if version := call.number("version"):
         return file_json(_replace(call.client, call.path, version, body), call.path)
-    return file_json(call.client.put(body, call.path, parents=True, version=version), call.path)
+    return file_json(call.client.put(body, call.path, parents=True), call.path)
 
 
 def _replace(client: DfsClient, path: str, version: int, body: BinaryIO) -> FileStatus:

@@ -31,7 +31,6 @@ from dfs.health.diagnosis import diagnose
 from dfs.health.documents import status_json
 from dfs.health.observation import BucketSetting
 from dfs.net.messages import GetClusterStatusReply, GetStatisticsReply
-from dfs.rules.feature_level import LEVEL_BUCKET_SETTINGS, LEVEL_STATISTICS
 from dfs.runtime.log import get_logger
 from dfs.s3.setting_survey import survey_settings
 from dfs.system.waits import Event
@@ -57,7 +56,7 @@ class ClusterSample(NamedTuple):
 
 
 class Reading(NamedTuple):
-    """A sample with its times. `statistics` is None without a leader and below feature level 3."""
+    """A sample with its times. `statistics` is None without a leader."""
 
     monotonic_s: float
     time_ms: int
@@ -157,7 +156,7 @@ class Sampler:
                 self._config = load_config(self._config_path)
         extras = Extra.REPORT | Extra.VERDICT | Extra.VERSIONING
         seen = observe(self._client, self._config, extras, log_reasons=local_log_reasons(self._config))
-        if seen.cluster is not None and seen.cluster.level >= LEVEL_BUCKET_SETTINGS:
+        if seen.cluster is not None:
             seen = replace(seen, bucket_settings=self._bucket_settings())
         status, live = status_json(diagnose(seen)), [server for server in seen.servers if server.state != "dead"]
         df = None if seen.cluster is None else df_json(seen.cluster, *room(live)) | share_json(seen.versioned)
@@ -190,7 +189,7 @@ class Sampler:
     def run_once(self) -> float:
         """Take a sample, and return the shortest pause before the next."""
         sample, statistics, cost_s = self._sample_cluster(), None, 0.0
-        if sample.cluster is not None and sample.cluster.level >= LEVEL_STATISTICS:
+        if sample.cluster is not None:
             with contextlib.suppress(DfsError):  # the leader has just failed, which the next sample shows
                 began_s = time.monotonic()
                 statistics = self._client.inspection.statistics()

@@ -11,12 +11,11 @@ import pytest
 from dfs.client import DfsClient
 from dfs.fsspec import DfsFileSystem
 from dfs.fsspec.clients import close_clients
-from dfs.master.state.levels import LEVEL_EARLY_TIMES
 from dfs.net.parts import TIME_MS_MIN
 from dfs.s3.protocol.conditions import http_date, is_modified
 from dfs.s3.protocol.documents import timestamp
 from tests.support.in_process.cluster import MemoryCluster
-from tests.support.in_process.commands import Dfs, cluster_at_level
+from tests.support.in_process.commands import Dfs
 
 pytestmark = pytest.mark.long
 
@@ -24,12 +23,9 @@ IN_1960_NS = -315_619_200_000_000_000 + 123_456_789
 TIMES_NS = (IN_1960_NS, -1_000_000, -1001, -1000, -1, 0, 1)  # -1 microsecond is TIME_NOW, and 0 ms means "now"
 
 
-@pytest.fixture(scope="module", params=[LEVEL_EARLY_TIMES - 1, LEVEL_EARLY_TIMES])
-def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[MemoryCluster]:
-    with cluster_at_level(tmp_path_factory.mktemp("times"), request.param) as cluster:
-        with cluster.client() as client:
-            client.touch("/first")  # a cluster that was never used reports the newest level
-            client.delete("/first")
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MemoryCluster]:
+    with MemoryCluster(tmp_path_factory.mktemp("times")) as cluster:
         yield cluster
 
 
@@ -40,10 +36,6 @@ def client(cluster: MemoryCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPat
         yield client
         for entry in list(client.list("/")):
             client.delete(entry.path, recursive=True, skip_trash=True)
-
-
-def stored(client: DfsClient, time_ns: int) -> int:
-    return time_ns if client.cluster_status().level >= LEVEL_EARLY_TIMES else max(0, time_ns)
 
 
 def make_tree() -> dict[str, int]:
@@ -65,13 +57,13 @@ def test_utime_stores_every_nanosecond_around_1970(client: DfsClient) -> None:
     client.touch("/f")
     for time_ns in TIMES_NS:
         client.utime("/f", ns=(0, time_ns))
-        assert client.stat("/f").mtime_ns == stored(client, time_ns)
+        assert client.stat("/f").mtime_ns == time_ns
     client.utime("/f", ns=(0, -(10**30)))
-    assert client.stat("/f").mtime_ms == stored(client, TIME_MS_MIN)
+    assert client.stat("/f").mtime_ms == TIME_MS_MIN
 
 
 def test_put_and_get_preserve_early_times(client: DfsClient) -> None:
-    dfs, times = Dfs(client), {name: stored(client, ns) for name, ns in make_tree().items() if name.startswith("f")}
+    dfs, times = Dfs(client), {name: ns for name, ns in make_tree().items() if name.startswith("f")}
     dfs("put", "-r", "--preserve", "tree", "/")
     assert times.items() <= {entry.path: entry.mtime_ns for entry in client.list("/tree")}.items()
     dfs("get", "-r", "-p", "/tree", "back")
@@ -79,13 +71,13 @@ def test_put_and_get_preserve_early_times(client: DfsClient) -> None:
 
 
 def test_put_many_preserves_early_times(client: DfsClient) -> None:
-    times = {name: stored(client, time_ns) for name, time_ns in make_tree().items() if name.startswith("f")}
+    times = {name: time_ns for name, time_ns in make_tree().items() if name.startswith("f")}
     client.put_many({f"/{name}": Path("tree", name) for name in times}, keeps_time=True)
     assert {entry.path: entry.mtime_ns for entry in client.list("/")} == times
 
 
 def test_sync_preserves_early_times_and_then_finds_nothing_to_do(client: DfsClient) -> None:
-    dfs, times = Dfs(client), {name: stored(client, time_ns) for name, time_ns in make_tree().items()}
+    dfs, times = Dfs(client), make_tree()
     dfs("sync", "-a", "tree/", "dfs:/tree")
     assert {entry.path: entry.mtime_ns for entry in client.list("/tree")} == times
     dfs("sync", "-a", "dfs:/tree/", "back")
@@ -94,13 +86,13 @@ def test_sync_preserves_early_times_and_then_finds_nothing_to_do(client: DfsClie
         assert json.loads(dfs("sync", "-a", "--json", *pair))["file_count"] == 0
 
 
-def test_sync_tells_two_early_times_apart_if_the_cluster_does(client: DfsClient) -> None:
+def test_sync_tells_two_early_times_apart(client: DfsClient) -> None:
     dfs, _ = Dfs(client), make_tree()
     dfs("sync", "tree/", "dfs:/tree")
     Path("tree/f0").write_text("new")
     os.utime("tree/f0", (-5, -5))
     dfs("sync", "tree/", "dfs:/tree")
-    assert dfs("cat", "/tree/f0") == (b"new" if stored(client, -1) else b"old")
+    assert dfs("cat", "/tree/f0") == b"new"
 
 
 def test_touch_sets_early_times_and_listings_show_them(client: DfsClient, cluster: MemoryCluster) -> None:
@@ -108,9 +100,6 @@ def test_touch_sets_early_times_and_listings_show_them(client: DfsClient, cluste
     dfs("touch", "-d", "@0", "/f")
     assert client.stat("/f").mtime_ns == 0
     assert "years 1000 and 9999" in dfs.error("touch", "-d", "0999-06-01", "/f")
-    if not stored(client, -1):
-        assert "not between 1970" in dfs.error("touch", "-d", "@-0.25", "/f")
-        return
     dfs("touch", "-d", "@-0.25", "/f")
     assert json.loads(dfs("stat", "--json", "/f"))[0]["mtime"] == "1969-12-31T23:59:59.750Z"
     dfs("touch", "-d", "1601-06-15T12:00Z", "/f")

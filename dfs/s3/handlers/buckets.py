@@ -69,7 +69,6 @@ def _needs_locks(context: Context) -> bool:
         raise S3Error("InvalidArgument", f"{LOCK_ENABLED} must be true or false.")
     if value != "true" or context.versioning().has_locks:
         return False
-    context.require_versions()
     context.require_owner_rights()
     if _inherits_versioning(context):
         raise S3Error("InvalidBucketState", "A directory above the bucket is versioned without object lock.")

@@ -127,8 +127,6 @@ def _entry(context: Context, condition: str | None) -> DeletedVersion | None:
         version_id = ""  # versioning may be enabled before the command runs
     if version_id and context.bypasses_governance:
         context.denials.require("BypassGovernanceRetention", context.request.bucket, key)
-    if version_id not in ("", NULL_ID):
-        context.require_versions()
     if condition is not None:
         try:
             status = head_version(context)
@@ -144,15 +142,10 @@ def _delete(context: Context, entries: dict[_Target, DeletedVersion]) -> dict[_T
     if not entries:
         context.require_bucket()
         return {}
-    if context.has_versions:
-        results = _delete_versions(context, entries)
-        # A delete marker stays if the version below it cannot return, but this request may have deleted that too.
-        if blocked := {it: entries[it] for it in reversed(results) if isinstance(results[it], AlreadyExists)}:
-            results |= _delete_versions(context, blocked)
-    else:
-        expected = {target.key: entry.version for target, entry in entries.items()}
-        failures = context.bucket.delete_many(expected, skip_trash=context.settings.skip_trash)
-        results = {target: failures.get(target.key, "") for target in entries}
+    results = _delete_versions(context, entries)
+    # A delete marker stays if the version below it cannot return, but this request may have deleted that too.
+    if blocked := {it: entries[it] for it in reversed(results) if isinstance(results[it], AlreadyExists)}:
+        results |= _delete_versions(context, blocked)
     return {target: it if isinstance(it, str) else _translated(context, it) for target, it in results.items()}
 
 

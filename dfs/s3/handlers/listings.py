@@ -66,10 +66,6 @@ def list_object_versions(context: Context) -> Response:
 
 
 def _list_versions(context: Context, key: str, version_id: str) -> VersionPage:
-    if not context.has_versions:
-        page = _list(context, key).page
-        versions = [KeyVersion(name, status, stamp_of(status), True) for name, status in page.objects]
-        return VersionPage(versions, page.prefixes, page.has_more)
     prefix, delimiter, limit = _selection(context.request)
     return context.bucket.list_versions(
         prefix, after=(key, version_id), delimiter=delimiter, limit=limit, hidden=UPLOADS

@@ -79,7 +79,6 @@ def _report_unlockable(context: Context, error: NotFound) -> NoReturn:
 
 
 def _require_lockable(context: Context) -> None:
-    context.require_versions()
     _require_locks(context)
     if context.request.key.endswith("/"):
         raise S3Error("InvalidRequest", "A key that ends with a slash is a directory, and cannot be locked.")

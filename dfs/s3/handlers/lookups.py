@@ -54,7 +54,7 @@ def _is_requested(context: Context, status: FileStatus) -> bool:
 
 
 def _old_key(context: Context) -> str:
-    if context.is_anonymous or context.request.key.endswith("/") or not context.has_versions:
+    if context.is_anonymous or context.request.key.endswith("/"):
         raise NotFound("the version is not the current one")
     return version_path(context.request.key, context.request.version_id)
 

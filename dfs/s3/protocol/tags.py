@@ -4,7 +4,6 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 from xml.etree.ElementTree import Element
 
-from dfs.client.object_metadata import stored_tags
 from dfs.client.object_metadata.stored_tags import OBJECT_TAGS_MAX, Tags, sorted_tags
 from dfs.errors import InvalidArgument
 from dfs.s3.protocol.documents import element, fields, malformed, parse_document
@@ -13,9 +12,6 @@ from dfs.s3.protocol.request import decoded
 
 BUCKET_TAGS_MAX: Final = 50
 TAGGING_SIZE_MAX: Final = 128 * 1024  # bytes of a Tagging document
-# The manuals of earlier releases name these limits in this module.
-KEY_LENGTH_MAX: Final = stored_tags.KEY_LENGTH_MAX
-VALUE_LENGTH_MAX: Final = stored_tags.VALUE_LENGTH_MAX
 
 
 def parse_tagging(content: bytes, count_max: int = OBJECT_TAGS_MAX) -> Tags:

@@ -39,7 +39,6 @@ from dfs.errors import (
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, NewAttributes
 from dfs.rules import acl
-from dfs.rules.feature_level import LEVEL_OBJECTS
 from dfs.rules.partial_names import partial_file_name, upload_name
 from dfs.runtime.log import get_logger
 from dfs.sync.resume.comparison import compare
@@ -180,8 +179,6 @@ class _Attempt:
         return gaps(data, self._file.size)
 
     def _may_save(self) -> bool:
-        if not self._core.has_feature_level(LEVEL_OBJECTS):
-            return False
         if self._client.access.uses_key and self._client.keys.own().rights & _RIGHTS != _RIGHTS:
             return False
         with contextlib.suppress(NotFound):

@@ -61,7 +61,7 @@ function tiles({ status, df }) {
 
 function matrix({ status, durability }) {
   const title = "Chunks by replicas";
-  if (!durability) return card(title, "", empty(prose(`${count(status.space.under_replicated_live, "chunk")} under-replicated. The table needs a leader at feature level 3.`)));
+  if (!durability) return card(title, "", empty(prose(`${count(status.space.under_replicated_live, "chunk")} under-replicated. The table needs a leader.`)));
   if (!durability.length) return card(title, "", empty("The chunk servers store no chunks yet."));
   const sorted = (values) => [...new Set(values)].sort((a, b) => a - b);
   const wanted = sorted(durability.map((group) => group.wanted));

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from dfs.master.state.levels import LEVEL_BUCKET_SETTINGS
 from dfs.rules.feature_level import LEVEL
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from dfs.web.bucket_presets import policy_content
@@ -188,9 +187,8 @@ def test_a_renamed_bucket_is_private_and_its_replacement_is_public(release):
     assert (allowed(release.gateway, "before"), allowed(release.gateway, "after")) == (DOWNLOAD, set())
 
 
-@pytest.mark.parametrize("level", [LEVEL_BUCKET_SETTINGS - 1, LEVEL - 1])
-def test_an_unfinished_upgrade_publishes_or_says_why_not(level, tmp_path, tmp_path_factory):
-    launcher = [shutil.which("env"), f"PYTHONPATH={source_of(last_release_at(level), tmp_path_factory)}"]
+def test_a_bucket_is_published_before_the_upgrade_is_finished(tmp_path, tmp_path_factory):
+    launcher = [shutil.which("env"), f"PYTHONPATH={source_of(last_release_at(LEVEL - 1), tmp_path_factory)}"]
     launchers = dict.fromkeys(("m1", "c1"), launcher)
     with ClusterUnderTest(
         tmp_path, masters=1, chunk_servers=1, settings={"replication": "1"}, launchers=launchers
@@ -203,4 +201,4 @@ def test_an_unfinished_upgrade_publishes_or_says_why_not(level, tmp_path, tmp_pa
         done = run_init_containers(cluster, render({"s3": {"buckets": [bucket("site", "download")]}}))
         with running_gateway(cluster, "--root", "/buckets") as gateway:
             outcome = done.returncode, "finish-upgrade" in done.stderr, allowed(gateway, "site")
-        assert outcome == ((1, True, set()) if level < LEVEL_BUCKET_SETTINGS else (0, False, DOWNLOAD))
+        assert outcome == (0, False, DOWNLOAD)

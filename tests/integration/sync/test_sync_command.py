@@ -15,7 +15,6 @@ from dfs.cli.group import cli
 from dfs.cli.transfer import cluster_directories, sync
 from dfs.client import DfsClient
 from dfs.config import DEFAULT_CONFIG
-from dfs.errors import Unsupported
 from dfs.mount import device
 from dfs.rules.checksum import crc32c
 from dfs.sync import remote_tree
@@ -261,12 +260,11 @@ def test_user_updates_read_only_directories(run: Sync, client: DfsClient, flags:
     assert (mode("t"), mode("t/d")) == (0o555, 0o555)
 
 
-@pytest.mark.parametrize("error", [PermissionError(1, "Operation not permitted"), Unsupported("finish the upgrade")])
 def test_target_that_refuses_attributes_gets_the_data_and_one_warning(
-    run: Sync, client: DfsClient, monkeypatch: pytest.MonkeyPatch, error: Exception
+    run: Sync, client: DfsClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(*_: object, **__: object) -> None:
-        raise error
+        raise PermissionError(1, "Operation not permitted")
 
     write("s/a/file", "s/b/file")
     monkeypatch.setattr(client, "set_attributes", refuse)

@@ -287,13 +287,3 @@ def test_a_revocation_outlasts_the_record_of_its_key(node, monkeypatch):
     monkeypatch.undo()
     assert from_environment(node) + described(node, lines) == ()
     assert [key.name for key in node.keys.list()] == ["after-alice", "after-s3-admin"]
-
-
-def test_credentials_from_before_the_govern_right_keep_their_key(tmp_path, monkeypatch):
-    monkeypatch.setattr("dfs.master.admin.upgrade.LEVEL", 5)
-    with MemoryCluster(tmp_path, chunk_servers=1, replication=1) as cluster, cluster.client() as node:
-        before = from_environment(node)
-        monkeypatch.undo()
-        cluster.run(cluster.masters[0].upgrade.raise_level("a test"))
-        assert from_environment(node) == before
-        assert [(key.name, key.rights) for key in node.keys.list()] == [("s3-admin", 15)]

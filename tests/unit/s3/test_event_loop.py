@@ -235,29 +235,3 @@ def test_the_event_loop_reads_an_old_version_with_one_lookup(worker):
             answer = worker.ask(f"/b/k?versionId={old}", method)
         assert (answer.body, answer.needed_thread, locate.call_count) == (body, False, int(method == "GET"))
         assert replace(answer, needed_thread=True) == worker.ask_in_thread(f"/b/k?versionId={old}", method)
-
-
-@pytest.mark.full
-def test_below_feature_level_6_each_object_is_the_version_null(request, monkeypatch):
-    monkeypatch.setattr("dfs.master.admin.upgrade.LEVEL", 5)
-    worker = request.getfixturevalue("worker")
-    assert worker.ask("/b?versioning", "PUT", body=ENABLE).status == 501
-    assert worker.ask("/b?versioning", "PUT", body=ENABLE.replace(b"Enabled", b"Suspended")).status == 200
-    assert b"Status" not in worker.ask("/b?versioning").body
-    assert b"<VersionId>null<" in worker.ask("/b?versions").body
-    for target, method, headers, status in (
-        ("/new", "PUT", {"x-amz-bucket-object-lock-enabled": "true"}, 501),
-        ("/new", "HEAD", {}, 404),
-        ("/b/k", "PUT", {"x-amz-object-lock-legal-hold": "ON", "content-length": "0"}, 501),
-        ("/b?object-lock", "GET", {}, 404),
-        (f"/b/small?versionId={1:016}", "GET", {}, 404),
-        (f"/b/small?versionId={1:016}", "DELETE", {}, 501),
-        ("/b/small?versionId=null", "GET", {}, 200),
-        ("/b/small?versionId=null", "DELETE", {}, 204),
-        ("/b/small?versionId=null", "GET", {}, 404),
-        ("/b", "DELETE", {}, 204),
-    ):
-        assert worker.ask(target, method, headers).status == status, (method, target)
-    monkeypatch.setattr("dfs.master.admin.upgrade.LEVEL", 6)
-    worker.cluster.run(worker.cluster.masters[0].upgrade.raise_level("a test"))
-    assert worker.ask("/new", "PUT", {"x-amz-bucket-object-lock-enabled": "true"}).status == 200

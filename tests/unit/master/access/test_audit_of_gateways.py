@@ -8,13 +8,12 @@ from msgspec.structs import replace
 
 from dfs.errors import AuthenticationFailed, NoQuorum
 from dfs.http import auditing
-from dfs.http.auditing import DenialReporter, ForwardHttpOrigin, on_behalf_of
+from dfs.http.auditing import DenialReporter
 from dfs.http.messages import Request
 from dfs.master.access import audit
 from dfs.net import messages as m
 from dfs.net.security.auth import ClusterKey
 from dfs.net.security.forwarding import HttpOrigin, forwarded
-from dfs.runtime.clock import Deadline
 from tests.support.in_process.keys import World
 
 ORIGIN = HttpOrigin("192.0.2.1", "r1")
@@ -97,20 +96,6 @@ def test_a_key_holder_cannot_name_a_client(world, user, lines):
         assert world.run(user.request(forgery)).code == "access_denied"
     assert lines.take("client", "outcome") == [(None, "denied")] * len(forgeries)
     assert world.files() == before
-
-
-def test_an_older_master_gets_the_plain_mutation(world, user):
-    sent = []
-
-    def old_master(message, _deadline):
-        sent.append(type(message))
-        return m.ErrorReply.of(m.unknown(message.type_code)) if sent[-1] is m.ForwardedMutation else m.Done(), False
-
-    send = ForwardHttpOrigin(world.trio.key, b"").wrap_send(old_master)
-    with on_behalf_of(REQUEST):
-        for _ in range(2):
-            assert send(user.build(m.MakeDirectory, "/data/a"), Deadline.after(30)) == (m.Done(), False)
-    assert sent == [m.ForwardedMutation, m.MakeDirectory, m.MakeDirectory]
 
 
 @pytest.mark.guarantee("One key at its limits blocks no other")
