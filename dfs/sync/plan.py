@@ -57,9 +57,9 @@ SizesAndTimes = dict[bytes, tuple[int, int]]  # the size and the time in millise
 NO_SPECIAL_FILES: Final[Mapping[bytes, Entry]] = {}
 
 
-def compared_ms(time_ms: int, min_ms: int = TIME_MS_MIN) -> int:
-    """Return a time as it is compared: clamped to the range of a cluster that stores times from `min_ms` on."""
-    return min(max(min_ms, time_ms), TIME_MS_MAX) or EPOCH_MS
+def compared_ms(time_ms: int) -> int:
+    """Return a time as it is compared: clamped to the range that the cluster stores."""
+    return min(max(TIME_MS_MIN, time_ms), TIME_MS_MAX) or EPOCH_MS
 
 
 class CompactListing(Mapping[str, Entry]):
@@ -197,7 +197,6 @@ class PlanOptions(NamedTuple):
     specials: bool = False  # transfer named pipes and sockets
     hard_links: bool = False  # preserve hard links; the listings must provide `Entry.inode`
     parts_since_ms: int = 0  # partial files older than this have expired
-    time_ms_min: int = TIME_MS_MIN  # the earliest time that the cluster stores
     comparison: Comparison = Comparison()
     follows_links: bool = False  # the source listings have referents instead of symbolic links
 
@@ -212,13 +211,13 @@ Matched = tuple[list[Step], Listing, Listing]  # actions, and the source and tar
 Matcher = Callable[[str, Listing, Listing], Matched]  # see `dfs.sync.names`
 
 
-def _has_same_time(source: Entry, target: Entry, min_ms: int) -> bool:
-    return compared_ms(source.time_ms, min_ms) == compared_ms(target.time_ms, min_ms)
+def _has_same_time(source: Entry, target: Entry) -> bool:
+    return compared_ms(source.time_ms) == compared_ms(target.time_ms)
 
 
-def is_unchanged(source: Entry, target: Entry, min_ms: int = TIME_MS_MIN) -> bool:
+def is_unchanged(source: Entry, target: Entry) -> bool:
     """Return whether two entries of the same type have the same size, mtime and link target."""
-    return (source.size, source.link) == (target.size, target.link) and _has_same_time(source, target, min_ms)
+    return (source.size, source.link) == (target.size, target.link) and _has_same_time(source, target)
 
 
 def child_path(directory: str, name: str) -> str:
@@ -305,8 +304,7 @@ def _step(name: str, entry: Entry, existing: Entry | None, plan_options: PlanOpt
 
 def _file_step(name: str, entry: Entry, existing: Entry, plan_options: PlanOptions) -> Step | None:
     """Return the action for a regular file that exists on both sides, or None if the target is up to date."""
-    source_ms = compared_ms(entry.time_ms, plan_options.time_ms_min)
-    target_ms = compared_ms(existing.time_ms, plan_options.time_ms_min)
+    source_ms, target_ms = compared_ms(entry.time_ms), compared_ms(existing.time_ms)
     if plan_options.comparison.keeps(source_ms, target_ms):
         return Step(Action.SKIP, name, entry, reason="it is newer in the target")
     if entry.size != existing.size:

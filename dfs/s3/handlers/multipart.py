@@ -31,7 +31,6 @@ from dfs.s3.handlers.writes import (
     Source,
     check_put,
     digests_of,
-    judges_effects,
     store,
     with_source,
     write_condition,
@@ -89,7 +88,7 @@ def create_multipart_upload(context: Context) -> Response:
             context.require_bucket()
         else:
             check_put(context, context.bucket, request.key, 0, revision)
-    owner = context.account.record.key_id if judges_effects(context) else b""
+    owner = context.account.record.key_id
     upload_id = new_upload_id(now_ms, owner)
     context.client.objects(_base(context)).put(
         f"{UPLOADS}/{upload_name(request.key, upload_id)}/", b"", attributes=upload.attributes(), version=ABSENT
@@ -135,8 +134,7 @@ def _copied_metadata(context: Context, source: Source, selected: range, algorith
         return Metadata(size, md5, (), algorithm, checksum)
     if size == known.size and known.md5 and not known.part_count:
         return Metadata(size, known.md5)
-    has_dash = bool(owner_of(context.request.query["uploadId"]))  # earlier releases cannot complete such a part
-    return Metadata(size, pseudo_md5(etag_of(source.status, known), selected), part_count=int(has_dash))
+    return Metadata(size, pseudo_md5(etag_of(source.status, known), selected), part_count=1)
 
 
 @_hiding_paths

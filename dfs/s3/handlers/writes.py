@@ -21,7 +21,7 @@ from dfs.http.pieces import PIECE_SIZE
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind
 from dfs.net.stamps import VersionLock
-from dfs.rules.feature_level import LEVEL_EFFECTS
+
 from dfs.s3.context import Context
 from dfs.s3.handlers.lifecycle import expiration_header
 from dfs.s3.handlers.locks import requested_lock
@@ -96,26 +96,18 @@ def store(
 
 
 def check_put(context: Context, tree: ObjectTree, key: str, size: int, revision: int) -> None:
-    """Raise the error that the commit of `size` bytes would raise now. Below `LEVEL_EFFECTS`, only find the bucket."""
-    if not judges_effects(context):
-        context.find()  # the masters refuse a key outside the access key's directory
-        context.require_bucket()
-        return
+    """Raise the error that the commit of `size` bytes would raise now."""
     core, depth = core_of(context.client), len(paths.split(tree.root))
     core.ask(m.CheckPut(tree.path_of(key), depth, size, core.replication, revision != ABSENT, max(0, revision)), m.Done)
-
-
-def judges_effects(context: Context) -> bool:
-    return core_of(context.client).has_feature_level(LEVEL_EFFECTS)
 
 
 def unconditional_revision(context: Context) -> int:
     """Return the revision for a write without conditions. The masters judge, and audit, whether it may replace.
 
-    Without the write right, a directory must be put as absent, and below `LEVEL_EFFECTS` a file too.
+    Without the write right, a directory must be put as absent.
     """
     is_file = not context.request.key.endswith("/")
-    return 0 if context.account.may_replace or (is_file and judges_effects(context)) else ABSENT
+    return 0 if context.account.may_replace or is_file else ABSENT
 
 
 @contextmanager
