@@ -5,8 +5,7 @@ from dfs.master.component import Component
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import ExpireLocks, ExpireSessions, ExpireTrash, SetOptions
-from dfs.net.messages import HOLDER_LEASE_MS, RETENTION_MS
-from dfs.rules.feature_level import LEVEL_LOCK_RETENTION
+from dfs.net.messages import RETENTION_MS
 from dfs.runtime.clock import Clock
 from dfs.runtime.log import get_logger
 
@@ -114,5 +113,4 @@ class LocksTask:
         parts = self._state.parts
         if term == last_term and (parts.locks.holder_count or parts.unlinked.is_in_use or parts.delegates.holders):
             passed_ms = round(1000 * min(now_s - last_s, LOCKS_STEP_MAX_S))
-            idle_ms = RETENTION_MS if self._state.level >= LEVEL_LOCK_RETENTION else HOLDER_LEASE_MS
-            await self._leadership.propose_or_raise(ExpireLocks(idle_ms, passed_ms, HOLDERS_BATCH))
+            await self._leadership.propose_or_raise(ExpireLocks(RETENTION_MS, passed_ms, HOLDERS_BATCH))

@@ -29,7 +29,6 @@ from dfs.net.messages import ErrorReply, Message, Mutation, Touch
 from dfs.net.security.caller import NODE, Caller
 from dfs.paths import INODE_MARK, split, split_inode
 from dfs.raft.log import PENDING_SIZE_MAX
-from dfs.rules.feature_level import LEVEL_CONSENT
 from dfs.runtime.clock import Deadline
 from dfs.runtime.log import get_logger
 
@@ -88,8 +87,7 @@ class ProposalQueue:
                 deadline.check("submitting the request to the masters")
             change.deadline_s = min(deadline.at_s, now_s + PROPOSE_TIMEOUT_S)
             if not caller.is_node:
-                needs_consent = self._state.level >= LEVEL_CONSENT and self._leadership.config.compliance_consent
-                change.entry = as_caller(caller, command, needs_consent=needs_consent)
+                change.entry = as_caller(caller, command, needs_consent=self._leadership.config.compliance_consent)
                 self._count_pending(change)
             if self._sets_mtime_of_open_tail(command, caller):
                 self._seal_soon(change)
@@ -135,8 +133,8 @@ class ProposalQueue:
     def _sets_mtime_of_open_tail(self, command: Mutation, caller: Caller) -> bool:
         """Return whether the command sets the mtime of a file that has an unsealed record-append chunk.
 
-        Sealing the chunk later would overwrite that mtime. The state machine accepts such a command, for compatibility
-        with format 1, so the leader has to seal first.
+        Sealing the chunk later would overwrite that mtime. The state machine accepts such a command, because stored
+        journals hold it, so the leader has to seal first.
         """
         if isinstance(command, Touch) and command.mtime_ms:
             with contextlib.suppress(DfsError):  # the state machine will return the same error

@@ -9,7 +9,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dfs.errors import InvalidArgument, LimitExceeded
+from dfs.errors import LimitExceeded
 from dfs.master.state.operations.declarations import new_chunks_of, with_new_chunks
 from dfs.net import messages as m
 from dfs.net.parts import CRC_HIDDEN, LocatedChunk, LocatedExtent, LocatedTail, NewChunk
@@ -44,8 +44,6 @@ class KeyGrants:
 
     def admit[MessageT: m.Message](self, caller: Caller, request: MessageT) -> MessageT:
         """Verify that every chunk in a key's request was allocated to it, and return the request without receipts."""
-        if not getattr(request, "takes_inline", True):  # otherwise a read would make the leader move chunks
-            raise InvalidArgument("a client with an access key must accept inline data (takes_inline)")
         if isinstance(request, m.Locate) and request.retain and not request.version:
             # The reader must renew its tokens within minutes, so the revision is retained even if the file is short.
             return replace(request, takes_retained=True)

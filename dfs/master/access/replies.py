@@ -193,7 +193,6 @@ REDACTIONS: Final[Mapping[type[m.Message], Callable[[m.KeyRecord, Any], m.Messag
     m.LocateReply: _unchanged,
     m.OpenTailReply: _unchanged,
     # The handler builds these for the key.
-    m.FindFilesReply: _unchanged,
     m.FollowChangesReply: _unchanged,
     m.GetClusterStatusReply: _unchanged,
     m.KeyReply: _unchanged,

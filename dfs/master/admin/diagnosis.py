@@ -11,7 +11,6 @@ from dfs import paths
 from dfs.errors import InvalidArgument
 from dfs.master.component import Component
 from dfs.master.files.chunk_locator import ServerTable
-from dfs.master.files.inline import InlineChunks
 from dfs.master.healing.group_health import GroupHealth
 from dfs.master.healing.monitor import ReplicationMonitor
 from dfs.master.healing.reports import Reports
@@ -54,11 +53,12 @@ class Diagnosis:
         reports: Reports,
         leadership: Leadership,
         key: ClusterKey,
-        inline: InlineChunks,
-        monitor: ReplicationMonitor,
+        _inline: object = None,
+        monitor: ReplicationMonitor | None = None,
     ) -> None:
+        assert monitor is not None
         self._monitor = monitor
-        self._state, self._view, self._reports, self._key, self._inline = state, view, reports, key, inline
+        self._state, self._view, self._reports, self._key = state, view, reports, key
         self._leadership, self._config, self._clock = leadership, leadership.config, leadership.clock
 
     def component(self) -> Component:
@@ -73,11 +73,6 @@ class Diagnosis:
     )
     async def survey(self, message: m.SurveyFiles, context: RequestContext) -> m.Message:
         """Return one page of files and their chunks."""
-        if message.takes_inline:
-            return await self._survey(message, context)
-        return await self._inline.without_inline(message, context, self._survey)
-
-    async def _survey(self, message: m.SurveyFiles, context: RequestContext) -> m.Message:
         if not 1 <= message.limit <= m.SURVEY_STEPS_MAX or message.extents_told < 0:
             raise InvalidArgument(
                 f"page size must be between 1 and {m.SURVEY_STEPS_MAX} and the extent index must not be negative, "

@@ -4,12 +4,10 @@ from typing import Final
 
 from dfs import errors
 from dfs.master.connections import Connections
-from dfs.master.raft_state import MasterState
 from dfs.master.state.views import RegisteredServer
 from dfs.net import messages as m
 from dfs.net.blocking.channel import expect
 from dfs.net.security.auth import Rights, sign_token
-from dfs.rules.feature_level import LEVEL_DISKS
 from dfs.runtime.clock import Clock, Deadline
 
 CALL_TIMEOUT_S: Final = 5.0  # for a chunk server to answer a question
@@ -18,12 +16,12 @@ NOT_REACHED: Final = (errors.ConnectionFailed, errors.DeadlineExceeded, errors.A
 
 
 class DiskCalls:
-    def __init__(self, state: MasterState, connections: Connections, clock: Clock) -> None:
-        self._state, self._connections, self._clock = state, connections, clock
-
-    def check_level(self, refusal: str) -> None:
-        if self._state.level < LEVEL_DISKS:
-            raise errors.Unsupported(f"{refusal} before the upgrade is finished; run `dfs admin finish-upgrade`")
+    def __init__(
+        self, _state: object = None, connections: Connections | None = None, clock: Clock | None = None
+    ) -> None:
+        assert connections is not None
+        assert clock is not None
+        self._connections, self._clock = connections, clock
 
     def token(self) -> bytes:
         expires_ms = self._clock.wall_ms() + round(1000 * DELETE_TIMEOUT_S)

@@ -37,7 +37,6 @@ class DiskAdministration:
     @request(m.DrainDisk, paths={}, rights=NODE_ONLY, is_audited=True, is_counted=True)
     async def drain(self, message: m.DrainDisk, context: RequestContext) -> m.Message:
         await self._leadership.barrier(context.deadline)
-        self._calls.check_level("a disk cannot be drained")
         server = self._servers.find(message.name)
         if message.is_cancel and not message.is_plan:
             reply = await self._set_mode(server, message.path, is_draining=False)

@@ -22,7 +22,7 @@ from dfs.errors import DfsError, StorageCorrupt, VersionMismatch
 from dfs.master.raft_state import MasterState
 from dfs.master.state.checkpoint import rows
 from dfs.master.state.checkpoint.checkpoint import PIECE_SIZE, read_piece
-from dfs.master.state.checkpoint.trees import INCREMENTAL_COPY_NAME, NODE_PIECES, AnyNodeRow
+from dfs.master.state.checkpoint.trees import INCREMENTAL_COPY_NAME, NODE_PIECES, AnyNodeRow, node_piece
 from dfs.master.state.content import extents
 from dfs.master.state.content.chunkmap import ChunkRow
 from dfs.master.state.parts import BOUND_TABLES
@@ -32,7 +32,7 @@ from dfs.master.state.tree.trash import TrashRow
 from dfs.master.state.tree.unlinked import UnlinkedRow
 from dfs.paths import SNAPSHOTS, join
 from dfs.rules.checksum import crc32c
-from dfs.rules.feature_level import LEVEL_ATTRIBUTES, LEVEL_FIRST, LEVEL_INODES
+from dfs.rules.feature_level import LEVEL_FIRST
 from dfs.rules.ids import ChunkHandle
 
 FORMAT = "dfs-export"
@@ -250,7 +250,7 @@ class _Importer:
         self._table: type[Any] = rows.Nodes
         self._rows: list[msgspec.Struct] = []
         self._size = self._row_count = 0
-        self._level = LEVEL_FIRST
+        self._node_piece = node_piece(LEVEL_FIRST)
 
     def run(self, lines: Iterable[bytes]) -> Iterator[bytes]:
         number = crc = 0
@@ -272,7 +272,7 @@ class _Importer:
                 self._counts[record["type"]] += 1
                 if number == 1:
                     start = _start(record)
-                    self._level = start.version
+                    self._node_piece = node_piece(start.version)
                     yield _ENCODER.encode(start)
                 else:
                     yield from self._take(*self._row(record), len(line))
@@ -307,10 +307,10 @@ class _Importer:
             return rows.InodeNodes, rows.shared_row(record["depth"], run)
         if record["type"] in ("directory", "file"):
             node = self._node(record)
-            if self._level < LEVEL_ATTRIBUTES:
+            if self._node_piece is rows.Nodes:
                 return rows.Nodes, node
             attributes = {field.key: field.decode(record[field.key]) for field in _ATTRIBUTES if field.key in record}
-            if self._level >= LEVEL_INODES:
+            if self._node_piece is rows.InodeNodes:
                 row_type = rows.InodeRow if attributes.keys() & {"moved_us", "origin"} else rows.UnmovedRow
                 return rows.InodeNodes, row_type(node, **attributes)
             return rows.FullNodes, rows.FullNodeRow(node, **attributes)

@@ -151,7 +151,6 @@ class StrayAdministration:
         if has_strays and not self._backups.knows_all_backups():
             trust = trust.doubting(Doubt.BACKUPS_UNLISTED, BACKUPS_UNKNOWN)
         _require(trust)
-        self._calls.check_level("strays cannot be deleted")
         if not message.is_plan and message.began_ms != parts.incarnation_start_ms:
             raise errors.Conflict(
                 "strays cannot be deleted: the masters' state was replaced after they were counted; run "

@@ -1,8 +1,7 @@
 """Runs the administrative requests whose work grows with the state as tasks of the leader.
 
 A task outlives its request. While it runs, the request is answered with `Overloaded` and the progress. The client
-repeats it with the same `run`, and thereby joins the task. The request of an earlier release has no `run`, and is
-served directly.
+repeats it with the same `run`, and thereby joins the task. A request without a `run` is served directly.
 
 Tasks end with the leadership. The repeated request then starts them again on the new leader.
 """
@@ -20,7 +19,6 @@ from dfs.master.healing.tasks import Removal
 from dfs.master.raft_state import MasterState
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
-from dfs.rules.feature_level import LEVEL_ID_SKIPS
 from dfs.runtime.clock import Deadline
 
 KINDS: Final = (
@@ -93,9 +91,7 @@ class AdminTasks:
         """Return the latest task if it is running, and will have the result that a new one would have."""
         if (task := self._latest) is None or task.future.done() or task.request != request:
             return None
-        is_unchanged = (
-            self._state.level >= LEVEL_ID_SKIPS and task.change_count == self._state.parts.lineage.change_count
-        )
+        is_unchanged = task.change_count == self._state.parts.lineage.change_count
         return task if is_unchanged or not isinstance(request, m.TakeBackup | m.MeasureSnapshots) else None
 
     def _start(self, message: m.Message, context: RequestContext, handler: Handler) -> _Task:

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from itertools import batched, islice
 from typing import Final
 
-from dfs.errors import Conflict, DfsError, DiskFailed, NotEnoughServers, NotFound, Overloaded, Unsupported
+from dfs.errors import Conflict, DfsError, DiskFailed, NotEnoughServers, NotFound, Overloaded
 from dfs.master.backup import retention, schedule
 from dfs.master.backup.copies import BackupCopies, file_crc
 from dfs.master.backup.offline_exports import send_request
@@ -38,7 +38,6 @@ from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.raft.replicated_log import ReplicatedLog
 from dfs.raft.storage.checkpoint import WRITE_TIMEOUT_S, verify_checkpoint
-from dfs.rules.feature_level import LEVEL_BACKUPS
 from dfs.rules.formatting import names_text, size_text
 from dfs.rules.ids import ServerId
 from dfs.runtime.log import get_logger
@@ -110,8 +109,6 @@ class BackupCoordinator:
     @request(m.TakeBackup, paths={}, rights=NODE_ONLY, is_audited=True, is_counted=False)
     async def take_now(self, _message: m.TakeBackup, context: RequestContext) -> m.Message:
         await self._leadership.barrier(context.deadline)
-        if self._state.level < LEVEL_BACKUPS:
-            raise Unsupported("metadata backups need feature level 3; run `dfs admin finish-upgrade`")
         if not self._config.backup_interval_s:
             raise Conflict("metadata backups are disabled; set backup_interval in cluster.ini and restart the masters")
         if self._state.parts.is_untouched:
@@ -176,7 +173,7 @@ class BackupCoordinator:
         """Have `write` write a checkpoint. If it is for an export (`is_current`), pin its chunks for `export_keep`."""
         if message.is_current:
             await self._leadership.barrier(context.deadline)
-        if not message.is_current or self._state.level < LEVEL_BACKUPS or not self._config.export_keep_s:
+        if not message.is_current or not self._config.export_keep_s:
             return await write(message, context)
         async with self._holding() as (since_ms, propose):
             reply = await write(message, context)
@@ -190,11 +187,7 @@ class BackupCoordinator:
         exported_ms = message.exported_ms + self._state.clock_offset_ms  # from a wall clock to the state clock
         until_ms = min(exported_ms, self._now_ms()) + round(1000 * self._config.export_keep_s)
         pin = Pin(message.since_ms, message.allocated_max_ms, until_ms)
-        if (
-            self._state.level >= LEVEL_BACKUPS
-            and until_ms > self._now_ms()
-            and pin not in self._state.parts.backups.export_pins
-        ):
+        if until_ms > self._now_ms() and pin not in self._state.parts.backups.export_pins:
             await self._leadership.propose_or_raise(PinExport(pin))
         return m.Done()
 
@@ -243,8 +236,6 @@ class BackupCoordinator:
             age_s = 0.0 if self._waiting_since_s is None else self._clock.monotonic() - self._waiting_since_s
         if state.parts.is_untouched:
             summary = "empty"
-        elif state.level < LEVEL_BACKUPS:
-            summary = ""
         elif not config.backup_interval_s:
             summary = "off"
         elif age_s > (0 if newest is None else 2 * config.backup_interval_s) + OVERDUE_MARGIN_S:
@@ -291,7 +282,7 @@ class BackupCoordinator:
     async def run_once(self) -> None:
         async with self._lock:
             await self._search_newer_copies()
-            if self._state.level < LEVEL_BACKUPS or self._trust.current().is_unknown:
+            if self._trust.current().is_unknown:
                 return  # masters that went back in time must not supersede the backup of their newer state
             await self._discard_surplus()
             await self._measure_garbage()
@@ -545,7 +536,7 @@ class BackupCoordinator:
                     self._state.parts.servers.layout[server.server_id].domain,
                     is_live=liveness is not Liveness.DEAD,
                     is_staying=not server.is_leaving and not view.is_replaced(server),
-                    is_reachable=is_responsive and seen is not None and seen.level >= LEVEL_BACKUPS,
+                    is_reachable=is_responsive and seen is not None,
                     room=room,
                     shortfall=shortfall(seen.capacity, seen.free, room, self._config.chunk_size) if seen else 0,
                 )

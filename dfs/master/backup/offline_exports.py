@@ -17,7 +17,6 @@ from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.request_files import write_request
 from dfs.net import messages as m
-from dfs.rules.feature_level import LEVEL_BACKUPS
 from dfs.runtime.clock import Deadline
 from dfs.runtime.log import get_logger
 
@@ -29,9 +28,7 @@ log = get_logger(__name__)
 
 
 def request_pin(state: MasterState, data_dir: Path, exported_ms: int) -> None:
-    """Ask a stopped master to have `state` pinned; raise `DfsError`. Below feature level 3, the upgrade pins it."""
-    if state.level < LEVEL_BACKUPS:
-        return
+    """Ask a stopped master to have `state` pinned; raise `DfsError`."""
     path, request = data_dir / REQUEST_FILE, m.KeepExport(state.clock_ms, max(allocation_times(state)), exported_ms)
     if (old := _read(path)) is not None:
         allocated_max_ms = max(old.allocated_max_ms, request.allocated_max_ms)

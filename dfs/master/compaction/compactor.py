@@ -19,7 +19,7 @@ from typing import Final
 import msgspec
 
 from dfs import paths
-from dfs.errors import DfsError, InvalidArgument, NotADirectory, NotEnoughServers, Overloaded, ReadOnly, Unsupported
+from dfs.errors import DfsError, InvalidArgument, NotADirectory, NotEnoughServers, Overloaded, ReadOnly
 from dfs.master.children import Child
 from dfs.master.compaction.copies import CopiedFiles
 from dfs.master.compaction.coverage import Coverage, coverage_fingerprint, member_size_min
@@ -43,7 +43,6 @@ from dfs.net.aio.server import RequestContext
 from dfs.net.messages import CompactionStatus, SpaceUsage
 from dfs.net.parts import SpaceStatus
 from dfs.net.security.caller import NODE, Caller
-from dfs.rules.feature_level import LEVEL_COMPACTION
 from dfs.rules.ids import ID_SIZE, ChunkHandle
 from dfs.runtime.log import get_logger
 
@@ -58,7 +57,6 @@ PASSES_MAX: Final = 16  # of one run on request
 UNREADABLE_S: Final = 600.0  # how long a chunk that could not be read is left alone
 UNREADABLE_MAX: Final = 10_000
 SALVAGE_RETRY_S: Final = 30.0  # a salvage that found no servers is repeated this often, even if the state is unchanged
-HOLDS_RECHECK_MS: Final = 3_600_000  # an unchanged state is surveyed this often, because holds expire
 FULL_SIZE_MIN: Final = 256 * 1024  # a full cluster uses chunks of a quarter of the disk reserve, but at least this
 
 type Select = Callable[[Planner], list[Job]]
@@ -122,8 +120,6 @@ class Compactor:
     # --- status
 
     def status(self, space: SpaceStatus) -> CompactionStatus:
-        if self._state.level < LEVEL_COMPACTION:
-            return CompactionStatus()
         mode = "running" if self._left_size else "idle" if self._config.compaction else "off"
         age_s = -1.0 if self._usage is None else self._clock.monotonic() - self._surveyed_s
         is_stale = self._surveyed != self._fingerprint(space)
@@ -142,7 +138,7 @@ class Compactor:
     async def survey_space(self, _message: m.SurveySpace, context: RequestContext) -> m.Message:
         if not context.caller.is_node:  # a key does not see the result, so it must not cause the work
             return m.Done()
-        await self._require(context)
+        await self._leadership.barrier(context.deadline)
         if (
             self._survey_duration_s < QUICK_SURVEY_S
             and not self._is_surveying
@@ -161,7 +157,7 @@ class Compactor:
         is_counted=False,
     )
     async def compact(self, message: m.Compact, context: RequestContext) -> m.Message:
-        await self._require(context)
+        await self._leadership.barrier(context.deadline)
         run = self._runs.get(message.run) or self._start(message, context.caller)
         if run.caller != context.caller:
             raise InvalidArgument("the ID of this compaction run is already in use")
@@ -172,12 +168,6 @@ class Compactor:
             self._runs.pop(message.run, None)  # a retry starts again
             raise error
         return m.CompactReply(run.task.done(), run.file_count, run.size, run.chunk_count, run.conflict_count)
-
-    async def _require(self, context: RequestContext) -> None:
-        await self._leadership.barrier(context.deadline)
-        if self._state.level < LEVEL_COMPACTION:
-            raise Unsupported("the masters cannot compact yet; finish the upgrade with `dfs admin finish-upgrade`")
-        self._state.parts.require_index()
 
     def _start(self, message: m.Compact, caller: Caller) -> Run:
         if len(message.run) != ID_SIZE:
@@ -229,19 +219,13 @@ class Compactor:
     async def run_once(self) -> None:
         """Run a background pass if the state has changed and the surveys' duty cycle allows it."""
         state, now_s = self._state, self._clock.monotonic()
-        if (
-            state.level < LEVEL_COMPACTION
-            or state.parts.is_blocked
-            or not len(state.parts.chunks)
-            or self._lock.locked()
-        ):
+        if state.parts.is_blocked or not len(state.parts.chunks) or self._lock.locked():
             return
         if not self._trust.current().is_settled:
             return  # the chunks of a newer state are not deleted, so every copy would only use more space
         self._unreadable = {handle: until_s for handle, until_s in self._unreadable.items() if until_s > now_s}
-        hour = state.clock_ms // HOLDS_RECHECK_MS if state.parts.holds else 0
         files = self._fingerprint(), coverage_fingerprint(state.parts, self._clock.wall_ms())
-        seen = files, self._mover.live_servers(), self._mover.is_full(), len(self._unreadable), hour
+        seen = files, self._mover.live_servers(), self._mover.is_full(), len(self._unreadable)
         damaged = self._mover.partly_lost()
         if now_s < self._due_s or ((seen, damaged) == self._settled and now_s < self._retry_s):
             return
@@ -293,19 +277,19 @@ class Compactor:
         """Return the chunks that a background pass would copy now. This surveys the state, so call it in a child."""
         if not self._config.compaction:
             return set()
-        planner = Planner(Survey(self._state.parts), self._options(is_background=True))
+        planner = Planner(Survey(self._state.parts), self._options())
         return {source.handle for job in planner.everything(self._config.compaction_min_gain) for source in job.sources}
 
-    def _options(self, *, is_background: bool) -> Options:
+    def _options(self) -> Options:
         config, is_full, live = self._config, self._mover.is_full(), self._mover.live_servers()
         size_max = (
             min(config.chunk_size, max(FULL_SIZE_MIN, config.disk_reserve // 4)) if is_full else config.chunk_size
         )
-        return Options(size_max, live, self._unreadable, is_full, is_background, member_size_min(config.chunk_size))
+        return Options(size_max, live, self._unreadable, is_full, member_size_min(config.chunk_size))
 
     async def _survey(self, select: Select, *, is_background: bool = False) -> tuple[Summary, list[bytes]]:
         """Survey the state and plan in a forked child. Return the summary and the encoded jobs."""
-        options, parts = self._options(is_background=is_background), self._state.parts
+        options, parts = self._options(), self._state.parts
 
         def produce() -> Iterator[bytes]:
             small = Coverage(parts, self._clock.wall_ms()).small_chunks(options.pack_size_min) if is_background else {}
@@ -345,9 +329,7 @@ class Compactor:
                 is_complete = False
                 continue
             try:
-                size, changed = await self._mover.run(
-                    worker, job, partial(copied.affects, job), is_background=is_background
-                )
+                size, changed = await self._mover.run(worker, job, partial(copied.affects, job))
             except Unreadable as failure:
                 if not is_background:
                     raise failure.error from None

@@ -83,9 +83,7 @@ class Mover:
         roomy = sum(self._room(server) >= config.chunk_size for server in servers)
         return roomy < min(config.replication, len(servers))
 
-    async def run(
-        self, worker: Child, job: Job, is_outdated: Callable[[], bool], *, is_background: bool
-    ) -> tuple[int, list[SurveyedHolder]]:
+    async def run(self, worker: Child, job: Job, is_outdated: Callable[[], bool]) -> tuple[int, list[SurveyedHolder]]:
         """Return the number of bytes copied and the holders that were changed; raise `Unreadable` or `DfsError`.
 
         The new chunk stays uncommitted if the job `is_outdated` once its data is copied.
@@ -100,8 +98,7 @@ class Mover:
             result = await self._copy(worker, order)
             if (chunk := result.chunk) is not None:
                 copied = (ChunkRange(order.chunks[it.chunk].handle, it.offset, it.length) for it in result.ranges)
-                skips_held = is_background and not job.is_salvage  # an old reader matters less than the data
-                command = RelocateExtents(chunk, target.code is None, tuple(copied) or sources, (), skips_held)
+                command = RelocateExtents(chunk, target.code is None, tuple(copied) or sources, ())
                 return chunk.length, await self._commit(command, target, job, is_outdated)
             assert result.error is not None, "the worker returned neither a chunk nor an error"
             if result.unreadable is not None and result.unreadable in self._state.parts.chunks:

@@ -27,11 +27,8 @@ from dfs.master.state.content import extent_tree, extents
 from dfs.master.state.content.extents import HOLE, Packable
 from dfs.master.state.file_extents import EXTENTS_TOTAL_MAX, extents_in
 from dfs.master.state.handlers.relocation import WORK_MAX, ChunkRange, SurveyedHolder
-from dfs.master.state.queries.files import is_held
-from dfs.master.state.queries.groups import code_to_keep
 from dfs.master.state.tree.namespace import files_below
 from dfs.master.state.tree.nodes import File, Node
-from dfs.rules.feature_level import LEVEL_CODED_COPIES
 from dfs.rules.grouping import filled
 from dfs.rules.ids import ChunkHandle, ServerId
 
@@ -58,7 +55,6 @@ class Options:
     live: frozenset[ServerId]
     unreadable: Container[ChunkHandle] = ()
     is_full: bool = False  # the cluster is full, so only dead bytes count
-    is_background: bool = False  # the chunks of held files are left alone too (dfs.master.state.old_formats.holds)
     pack_size_min: int = MEMBER_SIZE_MIN
 
 
@@ -92,7 +88,6 @@ class Planner:
         self._taken: dict[ChunkHandle, list[Range]] = defaultdict(list)
         self._uses = lru_cache(SOURCES_MAX)(survey.uses)
         self._is_contended = lru_cache(SOURCES_MAX)(self._find_contention)
-        self._is_held = lru_cache(SOURCES_MAX)(self._find_hold)
         self.chunk_count = 0  # chunks selected for rewriting
         self.is_partial = False  # a limit cut the plan or a merge short, so another pass has more to do
 
@@ -113,7 +108,7 @@ class Planner:
         rewrites = [
             Rewrite(self._used_ranges(handle), 0, is_merge=True)
             for handle in sorted(self._survey.damaged)
-            if handle not in self._options.unreadable and self._can_keep_code(handle)
+            if handle not in self._options.unreadable
         ]
         return [replace(job, is_salvage=True) for job in self._jobs(rewrites)]
 
@@ -242,21 +237,9 @@ class Planner:
 
     def _is_readable(self, handle: ChunkHandle) -> bool:
         chunk = self._chunks.view(handle)
-        if chunk is None or handle in self._options.unreadable or self._is_held(handle):
+        if chunk is None or handle in self._options.unreadable:
             return False
-        return (chunk.is_inline or not self._options.live.isdisjoint(chunk.servers)) and self._can_keep_code(handle)
-
-    def _can_keep_code(self, handle: ChunkHandle) -> bool:
-        parts = self._survey.parts
-        return parts.level >= LEVEL_CODED_COPIES or code_to_keep(parts, (handle,)) is None
-
-    def _find_hold(self, handle: ChunkHandle) -> bool:
-        """Whether a held file uses a chunk. Moving the other users would only duplicate their data."""
-        survey = self._survey
-        if not (self._options.is_background and survey.parts.holds):
-            return False
-        numbers = {number for use in self._uses(handle) for number in survey.files_of(use)}
-        return any(is_held(survey.parts, survey.files[number]) for number in numbers)
+        return chunk.is_inline or not self._options.live.isdisjoint(chunk.servers)
 
     def _find_contention(self, handle: ChunkHandle) -> bool:
         """Whether live files arrange the bytes of a chunk differently. Merging for one would fragment the other."""

@@ -30,7 +30,6 @@ from dfs.net import parts
 from dfs.net.parts import saturated
 from dfs.net.security.auth import TOKEN_CACHE_SIZE, ClusterKey, Rights, sign_token
 from dfs.rules.checksum import crc_of_zeros
-from dfs.rules.feature_level import LEVEL_INLINE, LEVEL_WRITERS
 from dfs.rules.formatting import size_text
 from dfs.rules.ids import ChunkHandle, ServerId, new_chunk_handle, new_nonzero_id, new_writers_handle
 from dfs.rules.protection import promised_losses, replica_losses
@@ -92,7 +91,7 @@ class ServerTable:
     ) -> tuple[tuple[int, ...], tuple[int, ...]]:
         """Return where to read a member of an erasure group, given its own replicas, and its further decoders.
 
-        Clients of earlier releases know no decoders, so these replace the replicas that the leader knows to be down.
+        The decoders replace the replicas that the leader knows to be down.
         """
         locations = GroupLocations(self._state.parts, self._view, self._now_s)
         if found := self.in_read_order(locations.decoders(chunk), rotation):
@@ -112,13 +111,13 @@ def _located_file(
 ) -> parts.LocatedFile:
     attributes = node.attributes
     link_count = 1 if isinstance(node, Directory) else node.link_count
-    since_level_3 = node.inode, link_count, node.mtime_rest_ns
-    rest = attributes.mode, attributes.uid, attributes.gid, node.mtime_us, attributes.link, *since_level_3
+    permissions = attributes.mode, attributes.uid, attributes.gid
+    rest = *permissions, node.mtime_us, attributes.link, node.inode, link_count, node.mtime_rest_ns
     if isinstance(node, Directory):
         return parts.LocatedFile(
             path, parts.Kind.DIRECTORY, saturated(node.size), node.mtime_ms, 0, 0, (), False, *rest
         )
-    is_partial |= not attributes.is_regular  # older clients then fetch the target of the symlink
+    is_partial |= not attributes.is_regular  # a special file has no content to send
     return parts.LocatedFile(
         path,
         parts.Kind.FILE,
@@ -132,10 +131,10 @@ def _located_file(
     )
 
 
-def _located_hole(message: m.Locate, length: int) -> parts.LocatedExtent:
-    if not message.knows_holes:
-        raise Unsupported(f"{message.path!r} is a sparse file, which this client cannot read; upgrade the client")
-    return parts.LocatedExtent(HOLE, 0, length, length, crc_of_zeros(length), b"", ())
+def _require_support(is_supported: bool, path: str) -> None:
+    """Refuse a client that would misread the holes or the inline data of a reply."""
+    if not is_supported:
+        raise Unsupported(f"{path!r} has holes or inline data, which this client cannot read; upgrade this client")
 
 
 class Shortage(NamedTuple):
@@ -200,7 +199,9 @@ class ChunkLocator:
                 break
             handle = extent.handle
             if handle == HOLE:
-                extents.append(_located_hole(message, extent.length))
+                _require_support(message.knows_holes, message.path)
+                length = extent.length
+                extents.append(parts.LocatedExtent(HOLE, 0, length, length, crc_of_zeros(length), b"", ()))
                 continue
             chunk = self._located_chunk(handle, table, expires_ms)
             located = parts.LocatedExtent(
@@ -216,6 +217,7 @@ class ChunkLocator:
             )
             extents.append(located)
             inline_size += len(chunk.content)
+        _require_support(message.takes_inline or not inline_size, message.path)
         self._view.client_read_size += inline_size
         tail = self._state.parts.tails.at(message.path)
         tails = () if tail is None else (self.located_tail(tail, table, Rights.READ, expires_ms),)
@@ -235,7 +237,9 @@ class ChunkLocator:
         if not 1 <= message.limit <= m.LOCATE_FILES_MAX:
             raise InvalidArgument(f"limit must be between 1 and {m.LOCATE_FILES_MAX} files, got {message.limit}")
         found = content_below(self._state.parts, message.path, message.after)
-        return self._located(found, message.limit, has_heartbeats=has_heartbeats)
+        reply = self._located(found, message.limit, has_heartbeats=has_heartbeats)
+        _require_support(message.takes_inline or not any(chunk.content for chunk in reply.chunks), message.path)
+        return reply
 
     def locate_files(self, message: m.LocateFiles, *, has_heartbeats: bool = True) -> m.LocateManyReply:
         """Return the locations of the given files, in the same format as `locate_many`."""
@@ -335,9 +339,7 @@ class ChunkLocator:
 
     def _accepts_inline(self, replication: int) -> bool:
         """Return whether clients may send the data of small chunks to the masters, inside the commit request."""
-        if self._state.level < LEVEL_INLINE or self._state.parts.chunks.inline.memory_size >= INLINE_OFFERED_MAX:
-            return False
-        return self.is_inline_durable(replication)
+        return self._state.parts.chunks.inline.memory_size < INLINE_OFFERED_MAX and self.is_inline_durable(replication)
 
     def is_inline_durable(self, replication: int) -> bool:
         """Return whether a quorum of masters is at least as large as the number of replicas that a write needs."""
@@ -391,7 +393,7 @@ class ChunkLocator:
 
         An upload that started without a writer ID continues without one.
         """
-        if not message.is_kept or self._state.level < LEVEL_WRITERS:
+        if not message.is_kept:
             return False
         return not message.first or self._state.parts.writers.writer_of(message.first) is not None
 

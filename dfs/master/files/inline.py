@@ -10,15 +10,15 @@ and so conflict with concurrent changes to them.
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import batched, islice
 from typing import Final
 
 from msgspec.structs import replace
 
-from dfs.errors import DfsError, NotEnoughServers, Overloaded, ProtocolError
-from dfs.master.component import Component, Handler, Interceptor
+from dfs.errors import DfsError, NotEnoughServers, ProtocolError
+from dfs.master.component import Component
 from dfs.master.connections import Connections
 from dfs.master.files.chunk_locator import ChunkLocator
 from dfs.master.healing.reports import Reports
@@ -31,12 +31,10 @@ from dfs.master.state.operations.declarations import new_chunks_of, with_new_chu
 from dfs.master.state.views import RegisteredServer
 from dfs.net import messages as m
 from dfs.net.aio.channel import AioChannel
-from dfs.net.aio.server import RequestContext
 from dfs.net.messages import STORE_MANY_SIZE_MAX
 from dfs.net.parts import NewChunk, ReplicaReport
 from dfs.net.security.auth import Rights, joint_handle, sign_token
 from dfs.rules.checksum import crc32c
-from dfs.rules.feature_level import LEVEL_INLINE
 from dfs.rules.grouping import grouped
 from dfs.rules.ids import ChunkHandle, ServerId
 from dfs.runtime.clock import Clock, Deadline
@@ -44,8 +42,6 @@ from dfs.runtime.log import get_logger
 
 KEPT_MAX: Final = MEMORY_MAX // 2  # the newest chunks stay inline up to this many bytes of memory
 MOVE_BATCH: Final = 1000  # chunks per move; each move is recorded by one command
-TRIES_MAX: Final = 3  # chains to try while a reader is waiting
-READER_WAIT_FRACTION: Final = 0.7  # fraction of a reader's timeout after which it is told to retry
 TOKEN_MS: Final = 60_000
 STORE_TIMEOUT_S: Final = 15.0  # for one server to store all chunks of a move
 
@@ -68,12 +64,10 @@ class InlineChunks:
         self._state, self._locator, self._leadership, self._reports = state, locator, leadership, reports
         self._connections, self._clock, self._view = connections, clock, view
         self._lock = asyncio.Lock()  # concurrent moves of one chunk would conflict
-        self._moving: set[asyncio.Task[None]] = set()
         self._may_have_weak = True  # see `weak_chunks`
 
     def component(self) -> Component:
-        older_clients = Interceptor((m.Locate, m.LocateMany), lambda query: not query.takes_inline, self.without_inline)
-        return Component(interceptors=[older_clients], tasks=[InlineTask(self, self._state)], on_applied=self._record)
+        return Component(tasks=[InlineTask(self, self._state)], on_applied=self._record)
 
     def _record(self, command: m.Message | None) -> None:
         self._may_have_weak |= command is None or (type(command) is m.WriteBack and bool(command.chunks))
@@ -95,8 +89,8 @@ class InlineChunks:
     def with_handles(self, command: m.Mutation) -> m.Mutation:
         """Return a client's command with handles assigned to its inline chunks (those whose data is in the command).
 
-        The data is stripped if it must not enter the log, because the feature level is too low or its checksum is
-        wrong. The state machine then rejects the chunk, since it has neither data nor replicas.
+        Data with a wrong checksum is stripped. The state machine then rejects the chunk, since it has neither data nor
+        replicas.
         """
         chunks = new_chunks_of(command)
         if not any(chunk.content for chunk in chunks):
@@ -104,60 +98,20 @@ class InlineChunks:
         return with_new_chunks(command, (self._with_handle(chunk) if chunk.content else chunk for chunk in chunks))
 
     def _with_handle(self, chunk: NewChunk) -> NewChunk:
-        if self._state.level < LEVEL_INLINE or crc32c(chunk.content) != chunk.crc:
+        if crc32c(chunk.content) != chunk.crc:
             return replace(chunk, content=b"")
         self._view.client_written_size += len(chunk.content)
         return replace(chunk, handle=self._locator.new_handle())
 
-    # --- clients without inline support ---------------------------------------------------------------
-
-    async def without_inline(self, message: m.Message, context: RequestContext, serve: Handler) -> m.Message:
-        """Return the reply of `serve` for an older client that cannot read chunk data stored on the masters.
-
-        Any such (inline) chunks in the reply are first moved to chunk servers.
-        """
-        while True:
-            reply = await serve(message, context)
-            if not (handles := _inline_handles(reply)):
-                return reply
-            self._leadership.require()
-            await self._move_for_reader(handles, context.deadline)
-
-    async def _move_for_reader(self, handles: Collection[ChunkHandle], deadline: Deadline) -> None:
-        """Move inline chunks to chunk servers for a waiting reader, and raise the error if the move fails.
-
-        A move that outlasts the reader's timeout continues in the background, so each retry finds more chunks moved.
-        """
-        task = asyncio.get_running_loop().create_task(self._move_with_retries(handles))
-        self._moving.add(task)
-        task.add_done_callback(self._moved)
-        await asyncio.wait([task], timeout=READER_WAIT_FRACTION * deadline.remaining_s())
-        if not task.done():
-            raise Overloaded("small files are being stored on chunk servers for this client; try again in a moment")
-        task.result()
-
-    async def _move_with_retries(self, handles: Collection[ChunkHandle]) -> None:
-        failed: set[ServerId] = set()
-        for _ in range(TRIES_MAX):
-            await self.move(handles, failed)
-            if not any(handle in self._state.parts.chunks.inline for handle in handles):
-                return
-        raise Overloaded("some small files could not be stored on chunk servers yet; try again in a moment")
-
-    def _moved(self, task: asyncio.Task[None]) -> None:
-        self._moving.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:  # the reader may have stopped waiting
-            log.info("inline_chunks_not_moved", reason=str(error))
-
     # --- moving to chunk servers ----------------------------------------------------------------------
 
-    async def move(self, handles: Iterable[ChunkHandle], failed: set[ServerId] | None = None) -> int:
+    async def move(self, handles: Iterable[ChunkHandle]) -> int:
         """Move inline chunks to chunk servers, and return how many were moved.
 
-        Servers in `failed` are avoided, and servers that fail are added to it. A chunk that any server could not store
-        stays inline. Raise `NotEnoughServers`, or the errors of `Leadership.propose`.
+        A chunk that any server could not store stays inline, and later batches avoid that server. Raise
+        `NotEnoughServers`, or the errors of `Leadership.propose`.
         """
-        failed = set() if failed is None else failed
+        failed: set[ServerId] = set()
         count = 0
         async with self._lock:
             for batch in batched(handles, MOVE_BATCH):
@@ -261,17 +215,6 @@ class InlineChunks:
             raise ProtocolError(f"the chunk server at {server.address} is not {server.name}")
         here = set(reply.handles)
         return [chunk for chunk in chunks if chunk.handle in here]
-
-
-def _inline_handles(reply: m.Message) -> list[ChunkHandle]:
-    match reply:
-        case m.LocateReply():
-            return [extent.handle for extent in reply.extents if extent.content]
-        case m.LocateManyReply():
-            return [chunk.handle for chunk in reply.chunks if chunk.content]
-        case m.SurveyFilesReply():
-            return [chunk.handle for chunk in reply.chunks if chunk.is_inline]
-    return []
 
 
 class InlineTask:

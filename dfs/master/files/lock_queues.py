@@ -25,7 +25,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dfs.errors import DfsError, Unsupported
+from dfs.errors import DfsError
 from dfs.master.component import Component
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
@@ -39,7 +39,6 @@ from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.net.lock_ranges import Lock, LockKey, first_conflict
 from dfs.net.security.caller import Caller
-from dfs.rules.feature_level import LEVEL_LOCK_QUEUES
 from dfs.rules.ids import ID_SIZE
 from dfs.runtime.clock import Clock
 
@@ -59,11 +58,10 @@ class _Waiter:
     lock: Lock
     joined_s: float
     polled_s: float
-    is_confirmed: bool = False  # a client of an earlier release shows only by polling that it waits
     ready_s: float = math.inf  # since when it is ready
 
     def is_present(self, now_s: float) -> bool:
-        return self.is_confirmed and now_s - min(self.polled_s, self.ready_s) <= PRESENT_S
+        return now_s - min(self.polled_s, self.ready_s) <= PRESENT_S
 
 
 class LockQueues:
@@ -125,8 +123,8 @@ class LockQueues:
         key, wanted = checked(self._state.parts, query.holder, query.lock)
         if query.waits is False:
             self._leave(key, wanted)
-        elif query.waits or wanted in self._queues.get(key, ()):
-            self._join(key, wanted, is_confirmed=True)
+        elif query.waits:
+            self._join(key, wanted)
             if reply.blocker is None and (ahead := self._ahead(key, wanted, waits=True)) is not None:
                 return m.LockReply(to_file_lock(key, ahead))
         return reply
@@ -137,8 +135,6 @@ class LockQueues:
     async def follow(self, message: m.FollowTurns, context: RequestContext) -> m.Message:
         """Answer a client's long poll."""
         self._leadership.require()
-        if self._state.level < LEVEL_LOCK_QUEUES:
-            raise Unsupported("locks have no queues until `dfs admin finish-upgrade` has raised the feature level")
         holder = authorize_caller(self._state.parts, message, context.caller).holder
         if holder not in self._unannounced and message.wait_ms > 0:
             announced = self._followers[holder] = asyncio.Event()
@@ -159,8 +155,8 @@ class LockQueues:
             case m.LockFile() if self._leadership.is_leader:
                 key, wanted = checked(self._state.parts, command.holder, command.lock)
                 is_refused = command.behind is not None or self._state.parts.locks.blocker(key, wanted) is not None
-                if is_refused and command.waits is not False:
-                    self._join(key, wanted, is_confirmed=bool(command.waits))
+                if is_refused and command.waits:
+                    self._join(key, wanted)
                 elif (waiter := self._queues.get(key, {}).get(wanted)) is not None:
                     self._remove(waiter)
                 self._advance(key)
@@ -171,7 +167,7 @@ class LockQueues:
 
     # --- the queue of a file --------------------------------------------------------------------------------
 
-    def _join(self, key: LockKey, wanted: Lock, *, is_confirmed: bool) -> None:
+    def _join(self, key: LockKey, wanted: Lock) -> None:
         """Add a waiter if there is room, or record its poll."""
         now_s, key_id = self._clock.monotonic(), wanted.holder[:-ID_SIZE]
         while self._waiters and now_s - (oldest := next(iter(self._waiters))).polled_s > FORGET_S:
@@ -185,7 +181,6 @@ class LockQueues:
         elif now_s - waiter.polled_s > PRESENT_S:  # it may have missed its turn, and gets another one
             waiter.ready_s = math.inf
         waiter.polled_s = now_s
-        waiter.is_confirmed |= is_confirmed
         self._waiters.move_to_end(waiter)
 
     def _make_room(self, key: LockKey, key_id: bytes) -> bool:
@@ -195,8 +190,7 @@ class LockQueues:
             for waiter in [one for one in self._queues[key].values() if not one.is_present(now_s)]:
                 self._remove(waiter)
         return (
-            self._state.level >= LEVEL_LOCK_QUEUES
-            and len(self._queues.get(key, ())) < WAITERS_OF_FILE_MAX
+            len(self._queues.get(key, ())) < WAITERS_OF_FILE_MAX
             and len(self._waiters) < WAITERS_MAX
             and (not key_id or self._key_waiters[key_id] < KEY_WAITERS_MAX)
         )
@@ -242,7 +236,7 @@ class LockQueues:
         return self._yields_to(key, wanted, is_patient=waits if waiter is None else self._is_patient(waiter))
 
     def _is_patient(self, waiter: _Waiter) -> bool:
-        return waiter.is_confirmed and self._clock.monotonic() - waiter.joined_s < YIELD_MAX_S
+        return self._clock.monotonic() - waiter.joined_s < YIELD_MAX_S
 
     def _yields_to(self, key: LockKey, wanted: Lock, *, is_patient: bool) -> Lock | None:
         locks = self._state.parts.locks

@@ -1,6 +1,6 @@
 """Keeps deleted files while a mount has them open."""
 
-from dfs.errors import InvalidArgument, LimitExceeded, Unsupported
+from dfs.errors import InvalidArgument, LimitExceeded
 from dfs.master.component import Component
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
@@ -36,8 +36,6 @@ class OpenInodes:
         if len(message.holder) not in (0, ID_SIZE):
             raise InvalidArgument(f"the ID of a mount must be {ID_SIZE} bytes, got {len(message.holder)}")
         await self._leadership.barrier(context.deadline)
-        if not self._state.parts.is_indexed:
-            raise Unsupported("inodes cannot be addressed until `dfs admin finish-upgrade` has built the inode index")
         message = authorize_caller(self._state.parts, message, context.caller)
         if (command := plan_pins(self._state.parts, message.inodes, message.holder)) is not None:
             await self._leadership.propose_or_raise(command)

@@ -26,7 +26,7 @@ from dfs.master.state.queries.listings import (
 )
 from dfs.master.state.queries.mirrors import list_mirrors, list_origins
 from dfs.master.state.queries.object_listing import list_objects
-from dfs.master.state.queries.open_files import check_version, find_files, summarize_edits
+from dfs.master.state.queries.open_files import check_version, summarize_edits
 from dfs.master.state.queries.past import list_past
 from dfs.master.state.queries.version_listing import list_versioning, list_versions
 from dfs.net import messages as m
@@ -58,14 +58,12 @@ class NamespaceQueries:
                 m.ListMirrors: self._list_mirrors,
                 m.ListQuotas: self._list_quotas,
                 m.ListLocks: self._list_locks,
-                m.FindFiles: self._find_files,
                 m.CheckPut: self._check_put,
                 m.CheckVersion: self._check_version,
                 m.SummarizeEdits: self._summarize_edits,
             },
             key_reads={
                 m.ListTrash: lambda key, query: Subtree(self._state.parts, key.root).list_trash(query),
-                m.FindFiles: lambda key, query: Subtree(self._state.parts, key.root).find_files(query),
                 m.DiffDirectories: self._diff_directories_as_key,
             },
         )
@@ -197,10 +195,6 @@ class NamespaceQueries:
     @read(m.ListLocks, paths={}, rights=on_root(ANY, confine=identities.own_holder), is_counted=True)
     def _list_locks(self, query: m.ListLocks) -> m.Message:
         return list_locks(self._state.parts, query)
-
-    @read(m.FindFiles, paths={}, rights=on_root(LIST), is_counted=True)
-    def _find_files(self, query: m.FindFiles) -> m.Message:
-        return find_files(self._state.parts, query)
 
     @read(
         m.CheckPut,

@@ -32,7 +32,6 @@ from dfs.master.state.tree.key_trash import STEP_MAX
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.net.parts import saturated
-from dfs.rules.feature_level import LEVEL_YIELDING_TRASH
 from dfs.rules.formatting import size_text
 from dfs.rules.ids import ServerId
 from dfs.runtime.log import get_logger
@@ -101,7 +100,7 @@ class SpaceReclaimer:
         """Refuse a file that cannot fit, before its upload makes the key's trash expire in vain."""
         reply, parts = await serve(query, context), self._state.parts
         trash_size = parts.trash.of_keys.size_of(parts.yielding_accounts(context.caller.key_id))
-        if not trash_size or parts.level < LEVEL_YIELDING_TRASH or parts.erasure_policies or parts.released:
+        if not trash_size or parts.erasure_policies or parts.released:
             return reply
         trims, servers = self._monitor.healing.trims, parts.servers.all()
         freeing_size = parts.chunks.garbage_stored_size + sum(trims.size_on(it.server_id) for it in servers)
@@ -120,7 +119,7 @@ class SpaceReclaimer:
         """Make room if possible. Return `SPACE_FREEING`, `SPACE_EXHAUSTED`, or "" if neither is certain."""
         if (shortage := self._locator.shortage(replication)) is None:
             return ""
-        parts, now_s, beat_s = self._state.parts, self._clock.monotonic(), self._config.heartbeat_interval_s
+        now_s, beat_s = self._clock.monotonic(), self._config.heartbeat_interval_s
         self._full_since_s, self._refused_replication = min(self._full_since_s, now_s), replication
         if not self._trust.current().is_settled:
             return ""  # garbage may be kept, so the trash could expire in vain
@@ -129,7 +128,7 @@ class SpaceReclaimer:
         if now_s < self._freeing_s + SETTLE_BEATS * beat_s:
             return errors.SPACE_FREEING if now_s < self._freeing_since_s + errors.SPACE_WAIT_S else ""
         self._freeing_since_s = math.inf
-        accounts = self._needed_accounts(key_id, shortage) if parts.level >= LEVEL_YIELDING_TRASH else ()
+        accounts = self._needed_accounts(key_id, shortage)
         if now_s < self._full_since_s + beat_s:  # the next heartbeats may report room
             return errors.SPACE_FREEING if accounts else ""
         if accounts:

@@ -21,7 +21,6 @@ from dfs.master.state.views import ChunkView, ExtentsView
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus
 from dfs.paths import shown
-from dfs.rules.feature_level import LEVEL_EXTENT_PAGES
 from dfs.rules.ids import ChunkHandle, allocated_ms
 from dfs.runtime.clock import Clock
 
@@ -60,7 +59,7 @@ class RetainedExtents:
 
     def find(self, message: m.Locate) -> ExtentsView:
         """Return the extents that a request asks for; raise `Conflict` if its revision is no longer available."""
-        if message.offset < 0 or self._state.level < LEVEL_EXTENT_PAGES:
+        if message.offset < 0:
             return self._by_index(message)
         if message.length < 0 or message.count < 0:
             raise InvalidArgument(f"length and count must not be negative, got {message.length} and {message.count}")
@@ -85,7 +84,7 @@ class RetainedExtents:
         return found
 
     def _by_index(self, message: m.Locate) -> ExtentsView:
-        """Answer a client that pages by extent index.
+        """Answer a client that pages by extent index, as those of 0.7.0 do for some operations.
 
         Compaction changes the indexes within a revision, so such a client gets the layout revision as `version`.
         """

@@ -3,9 +3,6 @@
 A tail is the open last chunk of a file that is being appended to. Every step is idempotent, so any leader can repeat it
 after a failure (docs/internals/record-append.md). dfs.master.files.sealing.sealer performs the seal.
 
-An appender names its file by both path and inode. Below feature level 3, a restored file and the moved original can
-have the same inode number.
-
 A request that arrives after its tail has filled is sent again to the next one. A record whose upload takes longer than
 other appenders need to fill a tail is therefore delayed until they slow down.
 """
@@ -48,7 +45,7 @@ from dfs.net.parts import Kind, ReplicaReport
 from dfs.net.security.auth import Rights
 from dfs.net.security.caller import NODE, Caller
 from dfs.paths import is_below, shown
-from dfs.rules.feature_level import LEVEL_ATTRIBUTES, LEVEL_PRIVATE_COPIES
+from dfs.rules.feature_level import LEVEL_PRIVATE_COPIES
 from dfs.rules.formatting import shell_quote, size_text
 from dfs.rules.ids import ChunkHandle, ServerId
 from dfs.runtime.clock import Clock, Deadline
@@ -321,9 +318,10 @@ class TailCoordinator:
             excluded.update(server.server_id for server in chain if server.server_id not in made.servers)
             return None
         try:
-            creator = message.creator if self._state.level >= LEVEL_ATTRIBUTES else None
             umask = message.umask if self._state.level >= LEVEL_PRIVATE_COPIES else None
-            begin = BeginTail(message.path, inode, revision, handle, made.servers, size_max, True, creator, umask)
+            begin = BeginTail(
+                message.path, inode, revision, handle, made.servers, size_max, True, message.creator, umask
+            )
             await self._leadership.propose_or_raise(as_caller(caller, begin))
         except errors.Conflict, errors.TailOpen:
             return None  # the file changed in the meantime, or another tail has reserved the room

@@ -59,7 +59,7 @@ class VersionExpiryTask:
             self._state.parts.require_settled(root)
         except Overloaded:
             return False
-        return self._state.parts.is_indexed
+        return True
 
     def _expires(self, root: str) -> bool:
         parts = self._state.parts

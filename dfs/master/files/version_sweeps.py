@@ -7,11 +7,10 @@ from dfs.master.component import Component
 from dfs.master.files.pacing import Pacer
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
-from dfs.master.state.commands import ContinueSweep, ExpireTrash
+from dfs.master.state.commands import ContinueSweep
 from dfs.master.state.tree.nodes import count_nodes
 from dfs.master.state.versions import sweeps
 from dfs.master.tasks import run_and_log_errors
-from dfs.rules.feature_level import LEVEL_SWEEP_TURNS
 
 # Pauses make a sweep about five times as long. Without them, the move of a tree of this size takes about as long as
 # the default timeout of the requests that wait for it.
@@ -38,9 +37,8 @@ class SweepDriver:
 
     async def run_once(self) -> None:
         while queue := self._state.parts.sweeps:
-            has_turns, namespace = self._state.level >= LEVEL_SWEEP_TURNS, self._state.parts.namespace
-            turn = self._turn = self._turn + 1 if has_turns else 0
+            self._turn += 1
+            turn, namespace = self._turn, self._state.parts.namespace
             is_hurried = count_nodes(queue[queue.index_for(namespace, turn)].tree(namespace)) <= HURRIED_ENTRIES_MAX
             async with self._pacer.step(sweeps.STEP_MAX, is_hurried=is_hurried) as limit:
-                command = ContinueSweep(turn, limit) if has_turns else ExpireTrash(0)
-                await self._leadership.propose_or_raise(command)
+                await self._leadership.propose_or_raise(ContinueSweep(turn, limit))

@@ -20,7 +20,6 @@ from dfs.master.state.operations.declarations import request
 from dfs.master.state.operations.rights import APPEND, on_root
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
-from dfs.rules.feature_level import LEVEL_WRITERS
 from dfs.rules.ids import allocated_ms, new_nonzero_id
 from dfs.runtime.clock import Clock
 from dfs.runtime.log import get_logger
@@ -73,7 +72,7 @@ class OpenWrites:
     async def abandon(self, message: m.AbandonWrites, _context: RequestContext) -> m.Message:
         """Abandon a put at its client's request."""
         writer = self._state.parts.writers.writer_of(message.first)
-        if writer is not None and self._state.level >= LEVEL_WRITERS:
+        if writer is not None:
             await self._leadership.propose_or_raise(FenceWriters((writer,)))
             await self._reports.recheck_unclaimed()
         return m.Done()
@@ -102,8 +101,6 @@ class WritersTask:
         await self._reports.recheck_unclaimed()
         state, now_s = self._state, self._clock.monotonic()
         horizon_ms, active_writers = self._horizon_ms(now_s), frozenset(self._writes.active_writers(now_s))
-        if state.level < LEVEL_WRITERS:
-            return
         # There is no incarnation after an import, or if the leader failed right after raising the feature level.
         if not state.parts.writers.incarnation:
             await self._leadership.propose_or_raise(BeginIncarnation(new_nonzero_id()))

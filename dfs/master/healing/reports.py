@@ -35,7 +35,6 @@ from dfs.master.state.queries.groups import is_backed_up
 from dfs.net import messages as m
 from dfs.net.parts import CopyReplica, GroupLayout, ReplicaReport
 from dfs.rules.addresses import split_address
-from dfs.rules.feature_level import LEVEL_MACHINES
 from dfs.rules.ids import ID_SIZE, ChunkHandle, ServerId, allocated_ms, id_text
 from dfs.runtime.clock import Deadline
 from dfs.runtime.log import get_logger
@@ -208,7 +207,7 @@ class Reports:
     async def _record_hardware(self, message: m.Heartbeat) -> None:
         """Tell the state which kernel and disks a server has now. The next heartbeat repeats a failed attempt."""
         server, seen = self._state.parts.servers.get(message.server_id), self._view.get(message.server_id)
-        if server is None or seen is None or not seen.boot_id or self._state.level < LEVEL_MACHINES:
+        if server is None or seen is None or not seen.boot_id:
             return
         devices = tuple(sorted({disk.device for disk in message.disks if disk.device and disk.state != "failed"}))
         if (server.boot_id, server.devices) != (seen.boot_id, devices):

@@ -6,8 +6,8 @@ by block from the damaged replicas (dfs.chunk.replication.salvage). The leader p
 If that fails, a block is lost, and with it the same block of every lost member of the erasure group. These chunks are
 *partly lost*: they cannot be copied, so the compactor moves their readable bytes to new chunks.
 
-That happens even with `compaction = no`. Coded files that ask for fewer than m + 1 replicas need feature level 5 for
-it, and m + 1 servers or a replica on each live one.
+That happens even with `compaction = no`. Coded files that ask for fewer than m + 1 replicas need m + 1 servers for
+it, or a replica on each live one.
 """
 
 import asyncio

@@ -204,7 +204,7 @@ class FenceStrays(m.Message, frozen=True, array_like=True):
 
 @m.message(0x0842)
 class HoldFile(m.Message, frozen=True, array_like=True):
-    """Exempt a revision of a file from background compaction until `until_ms` (see `legacy.holds`). Reply: Done."""
+    """Hold a revision of a file until `until_ms` (dfs.master.state.old_formats.holds). Reply: Done."""
 
     inode: int
     version: int

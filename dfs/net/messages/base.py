@@ -4,8 +4,7 @@ A header is a msgpack array of the message's fields in order. A new field is add
 adjacent releases remain compatible.
 """
 
-import re
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar
 
 import msgspec
 
@@ -33,7 +32,6 @@ RETIRED: dict[int, str] = {  # type codes used by earlier releases; the reply is
     0x0458: "OpenRecord",
     0x0459: "OpenRecordReply",
 }
-_LEVEL_1_UNKNOWN_TYPE: Final = re.compile("unknown message type (0x[0-9a-f]{4});")  # the text of a ProtocolError
 _TYPES: dict[int, type[Message]] = {}
 _DECODERS: dict[int, msgspec.msgpack.Decoder[Any]] = {}
 _ENCODER = msgspec.msgpack.Encoder()
@@ -92,9 +90,3 @@ def unknown(type_code: int) -> Unsupported:
         f"the node does not support message type {type_code:#06x} because it runs a different release; upgrade the "
         "older side (`dfs doctor` identifies it)"
     )
-
-
-def unsupported_from_level_1(code: str, text: str) -> Unsupported | None:
-    """Convert a feature level 1 node's "unknown message type" error to `Unsupported`; return None for other errors."""
-    match = _LEVEL_1_UNKNOWN_TYPE.match(text) if code == ProtocolError.code else None
-    return unknown(int(match[1], 16)) if match else None

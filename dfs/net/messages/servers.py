@@ -10,7 +10,7 @@ import msgspec
 
 from dfs.errors import DfsError, from_code
 from dfs.net import parts as p
-from dfs.net.messages.base import Message, message, unsupported_from_level_1
+from dfs.net.messages.base import Message, message
 from dfs.net.messages.repair import DeleteDamaged, HistoryMark
 from dfs.rules.ids import ChunkHandle, ServerId
 
@@ -276,7 +276,7 @@ class ErrorReply(Message, frozen=True, array_like=True):
     details: dict[str, str] = msgspec.field(default_factory=dict)
 
     def error(self) -> DfsError:
-        return unsupported_from_level_1(self.code, self.text) or from_code(self.code, self.text, self.details)
+        return from_code(self.code, self.text, self.details)
 
     @classmethod
     def of(cls, error: DfsError) -> ErrorReply:

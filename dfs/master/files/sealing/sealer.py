@@ -20,7 +20,6 @@ from dfs.master.state.queries.listings import stat_path
 from dfs.master.state.tree.tails import TailRecord
 from dfs.net import messages as m
 from dfs.paths import shown
-from dfs.rules.feature_level import LEVEL_INODES
 from dfs.rules.ids import ChunkHandle, ServerId, allocated_ms
 from dfs.rules.small_data import VOLUME_CHUNK_MAX
 from dfs.runtime.clock import Clock
@@ -176,7 +175,7 @@ class TailSealer:
         Return 0 if it has grown since the last report.
         """
         reported, changed_s = self._reports.last_change(tail.handle)
-        if reported != length or not length or self._state.level < LEVEL_INODES:
+        if reported != length or not length:
             return 0
         return self._leadership.now_ms() - round(1000 * (self._clock.monotonic() - changed_s))
 

@@ -167,7 +167,6 @@ class Loader:
             require(self._is_ended, "the end marker is missing")
             require(self._has_progress == (parts.level >= LEVEL_INODES), "the progress row is missing or misplaced")
             _link_tables(parts)
-            parts.moves.forget(parts.now_us, parts.namespace.next_id)
             return parts
 
     def free_in_steps(self) -> Iterator[None]:

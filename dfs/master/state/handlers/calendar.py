@@ -49,7 +49,6 @@ def set_calendar(parts: StateParts, command: SetCalendar) -> m.ResetTimeReply:
     if plan.ahead_ms:
         parts.clock_offset_ms += plan.ahead_ms
         parts.now_us = 1000 * time_ms
-        parts.moves.forget(parts.now_us + 1000 * TOLERANCE_MS, parts.namespace.next_id)
         parts.keys.limit_times(time_ms)
         for schedule in _postponed(parts, time_ms):
             schedule.due_ms = time_ms

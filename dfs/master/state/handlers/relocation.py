@@ -58,7 +58,7 @@ class RelocateExtents(m.Message, frozen=True, array_like=True):
 
     One chunk may take several commands. `is_new` is true until one of them has changed a file, which adds the chunk.
     After that the chunk must still be in use, because its replicas may be deleted as soon as it is not. With
-    `is_background`, held files are skipped (dfs.master.state.old_formats.holds).
+    `is_background`, which only leaders up to 0.7.0 set, held files are skipped (dfs.master.state.old_formats.holds).
     """
 
     chunk: NewChunk

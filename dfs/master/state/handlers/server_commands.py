@@ -11,7 +11,7 @@ from dfs.master.state.clients.sessions import ALL_WRITERS, WRITER_ID_MAX, WRITER
 from dfs.master.state.cluster.backups import Pin
 from dfs.master.state.handlers.backup_commands import pin_export, record_collection, record_losses
 from dfs.master.state.handlers.content_commands import check_replication
-from dfs.master.state.handlers.legacy.hold_commands import hold_all
+from dfs.master.state.handlers.hold_commands import hold_all
 from dfs.master.state.levels import (
     LEVEL_COMPACTION,
     LEVEL_CREATED,

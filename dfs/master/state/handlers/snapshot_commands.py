@@ -135,7 +135,6 @@ def restore_snapshot(parts: StateParts, command: m.RestoreSnapshot) -> m.StatRep
             parts.release(parts.namespace.unlink(resolved, parts.now_us))
         parts.namespace.link(resolved, parts.sharing.clone(source), parts.now_us)
     parts.drop_orphaned_quotas(path)
-    parts.moves.forget(parts.now_us, parts.namespace.next_id)
     return stat_reply(resolved)
 
 

@@ -14,6 +14,7 @@ from dfs.master.state.handlers import (  # noqa: F401
     edit_commands,
     erasure_commands,
     history_commands,
+    hold_commands,
     key_commands,
     link_commands,
     lock_commands,
@@ -32,7 +33,6 @@ from dfs.master.state.handlers import (  # noqa: F401
     versioning_commands,
     write_back,
 )
-from dfs.master.state.handlers.legacy import hold_commands  # noqa: F401
 from dfs.master.state.operations.declarations import COMMANDS
 from dfs.net import messages as m
 

@@ -147,7 +147,6 @@ def delete(parts: StateParts, command: m.Delete) -> m.DeleteReply:
         raise errors.IsADirectory(error_texts.REMOVING_DIRECTORY(path=shown(command.path)))
     kind, file_count = (Kind.FILE, 1) if isinstance(node, File) else (Kind.DIRECTORY, node.file_count)
     parts.require_removable(command.path, "removed")
-    record_move(parts, node, command.path, "")
     has_other_names = any(not is_detached(one.path) for one in resolved.aliases)
     if has_other_names:
         file_count = 0
@@ -218,12 +217,10 @@ def rename(parts: StateParts, command: m.Rename) -> m.StatReply:
             growth.append(Growth(target, -1, -stored_size_of(target.node)))
         parts.quotas.check(growth)
     if target.node is not None:
-        record_move(parts, target.node, command.target, "")
         parts.forget_directory(command.target, target.node)
         parts.namespace.discard(target, parts.now_us)
     parts.namespace.unlink(resolved, parts.now_us)
     parts.namespace.link(target, node, parts.now_us)
-    record_move(parts, node, command.source, command.target)
     node.ctime_us, target.aliases = parts.changed_us(node.mtime_us), resolved.aliases
     mark_moved(parts, node)
     parts.namespace.changed(target)
@@ -247,11 +244,6 @@ def _new_whiteout(parts: StateParts, resolved: ResolvedPath, owner: tuple[int, i
     attributes = new_entry(parent, WHITEOUT_MODE, parts.replication, NewAttributes(creator=owner))
     parts.require_total(1, 0)
     return File(0, 0, parts.now_us, parts.now_us, attributes, 0, extents.EMPTY)
-
-
-def record_move(parts: StateParts, node: Node, source: str, target: str) -> None:
-    if not parts.is_indexed:
-        parts.moves.record(node, source, target, parts.now_us)
 
 
 def is_same_file(parts: StateParts, node: Node, other: Node | None) -> bool:

@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 
 from dfs import errors
 from dfs.master.state import error_texts
-from dfs.master.state.handlers.tree_commands import mark_moved, record_move, stat_reply
+from dfs.master.state.handlers.tree_commands import mark_moved, stat_reply
 from dfs.master.state.implicit_directories import mark_implicit
 from dfs.master.state.levels import LEVEL_EMPTIED_DIRECTORIES, LEVEL_EXPIRY, LEVEL_INODES
 from dfs.master.state.operations.declarations import Change, mutation
@@ -82,7 +82,6 @@ def undelete(parts: StateParts, command: m.Undelete) -> m.StatReply:
     _finish_ancestors(parts, resolved.chain[len(resolved.chain) - missing :], ancestors)
     if _has_lost_protection(resolved.chain, ancestors) and not node.attributes.link:
         node.attributes = _without_access_of_others(node.attributes)
-    record_move(parts, node, entry.path, resolved.path)
     if parts.level >= LEVEL_EXPIRY:
         mark_moved(parts, node)
         parts.namespace.changed(resolved)

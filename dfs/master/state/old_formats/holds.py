@@ -1,15 +1,8 @@
-"""Holds: the files that background compaction skips because a client of an earlier release may have them open.
+"""Holds: the files that the background compaction of releases up to 0.7.0 skips, because old clients may be reading.
 
-Such a client identifies extents by index and chunk handle, so it cannot follow an extent that has moved. It never
-reports that it has closed a file, so a hold ends at a fixed time (dfs.master.legacy.released_readers).
-
-A hold lasts at least seven days, and a client that keeps reading renews it with each new token. It also ends when
-anything but a record append changes the content. `dfs admin finish-upgrade` holds every file, because any may be open.
-Compaction on request and the salvage of a damaged chunk ignore holds.
-
-The layout revision (dfs.master.state.content.extents) then gives such a reader `Conflict`, so that it never mixes two
-lists. A file that has one extent before and after gets no layout revision, and keeps its compact form. Its reader fails
-once the old chunk is unreadable, and must open the file again.
+This release adds no hold, and its compactor ignores them. The table remains because checkpoints have its rows, and the
+result of a stored `RelocateExtents` depends on it. A hold ends at a fixed time, or when anything but a record append
+changes the content.
 """
 
 from collections.abc import Iterator

@@ -9,14 +9,13 @@ from collections.abc import Iterator
 from functools import cached_property
 from typing import Final
 
-from dfs.errors import LimitExceeded
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.statuses import status_below
 from dfs.master.state.tree.detached import is_detached, trash_id_of
 from dfs.master.state.tree.nodes import Directory, node_below
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, TrashEntry
-from dfs.paths import ROOT, SNAPSHOTS_MARK, ancestry, is_below, parent, split
+from dfs.paths import ROOT, ancestry, is_below, parent, split
 
 TRASH_SCAN_MAX: Final = 20_000  # trash entries examined for one page, which takes about 10 ms
 
@@ -112,22 +111,6 @@ class Subtree:
 
     def _trash_entry_after(self, after: int) -> tuple[TrashEntry, ...]:
         return self._parts.trash.page(after, 1, self._parts.trash_keep_ms, self._parts.clock_offset_ms)[0]
-
-    def find_files(self, query: m.FindFiles) -> m.FindFilesReply:
-        """Return the current paths of files. A file that was moved outside is unknown, like one that was freed."""
-        if len(query.files) > m.FOUND_FILES_MAX:
-            raise LimitExceeded(f"request names {len(query.files)} files, the limit is {m.FOUND_FILES_MAX}")
-        self._parts.require_index()
-        return m.FindFilesReply(tuple(map(self._find_again, query.files)), self._parts.now_us)
-
-    def _find_again(self, file: m.SeenFile) -> str | None:
-        if SNAPSHOTS_MARK in file.path or not file.inodes or file.inodes[0] < 1:
-            return None
-        path = self.path_of(file.inodes[0])
-        if path is not None and is_detached(path):  # "deleted" makes a mount discard its pending writes
-            return "" if is_detached(self._parts.namespace.path_of(file.inodes[0]) or "") else None
-        is_unmoved = path is not None and file.path in self._parts.namespace.paths_of(file.inodes[0])
-        return file.path if is_unmoved and not is_detached(file.path) and self.contains(file.path) else path
 
     def space_quota(self) -> int:
         """Return the lowest space quota at or above the root, in bytes including replicas, or 0 if there is none."""

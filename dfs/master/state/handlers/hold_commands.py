@@ -1,4 +1,4 @@
-"""The commands that exempt files from background compaction (dfs.master.state.old_formats.holds)."""
+"""The holds that leaders up to 0.7.0 propose, and that stored journals have (dfs.master.state.old_formats.holds)."""
 
 from dfs.master.state.commands import HoldFile
 from dfs.master.state.old_formats.holds import ALL_FILES, HOLDS_MAX, HoldRow

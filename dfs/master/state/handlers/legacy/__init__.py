@@ -1,1 +1,0 @@
-"""Handlers that serve only clients of earlier releases."""
