@@ -29,7 +29,6 @@ from dfs.errors import ConfigError
 from dfs.net.blocking.listener import ServeLimits, serve_forever
 from dfs.net.blocking.local import LocalListener
 from dfs.net.security.auth import ClusterKey
-from dfs.net.security.hello_formats import LEVEL_UNKNOWN
 from dfs.net.sockets import MOVED_EVERY_S, LateAddresses
 from dfs.rules.ids import ServerId
 from dfs.runtime.data_mounts import find_unmounted, remember_mounts
@@ -54,7 +53,6 @@ class ChunkServer:
         self._config, self._key, self._stack, self._stop = config, key, stack, stop
         self.must_restart, self._is_serving = Event(), Event()
         cluster = ClusterFacts()
-        key.hellos.known_level = lambda: cluster.level if cluster.is_reported else LEVEL_UNKNOWN
         progress = StoreProgress()
         start = StartReports(config, server, key, progress.report)
         stack.callback(start.end)

@@ -24,7 +24,7 @@ from dfs.net.blocking.channel import Channel
 from dfs.net.members import hinted_masters
 from dfs.net.parts import ClientTraffic, DeleteReplica, ScrubStatus
 from dfs.net.security.auth import ClusterKey
-from dfs.rules.feature_level import LEVEL, LEVEL_FIRST
+from dfs.rules.feature_level import LEVEL, LEVEL_PREVIOUS
 from dfs.rules.ids import ChunkHandle
 from dfs.runtime.clock import SYSTEM_CLOCK, Clock, Deadline, boot_s
 from dfs.runtime.log import get_logger, unexpected
@@ -37,6 +37,10 @@ EARLY_BEAT_FRACTION = 0.2  # minimum delay before an early heartbeat, as a fract
 STEPS_MAX = 8  # exchanges per cycle (registration, report, more changes); the rest waits for the next cycle
 
 log = get_logger(__name__)
+
+
+class _MastersTooOld(errors.Unsupported):
+    """The cluster is below the lowest feature level that this release supports."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,6 +138,8 @@ class Heartbeats:
                     has_reported = True  # the leader expects a heartbeat immediately after the report
                 elif is_caught_up:
                     break
+        except _MastersTooOld as error:
+            return self._refused(error.message)
         except errors.NoQuorum:
             return min(SEARCH_PAUSE_MAX_S, self.interval_s)
         except errors.DfsError as error:
@@ -177,6 +183,11 @@ class Heartbeats:
             m.HeartbeatReply,
             max(REPLY_TIMEOUT_S, self.interval_s),
         )
+        if reply.level < LEVEL_PREVIOUS and not reply.is_new:  # none of the reply's orders may be followed
+            raise _MastersTooOld(
+                f"the masters are at feature level {reply.level}, but this chunk server needs level {LEVEL_PREVIOUS}; "
+                "stop all nodes, and upgrade them"
+            )
         self.cluster.update(reply, asked_s)
         if not reply.must_register:
             if self._is_reported:
@@ -502,15 +513,13 @@ REPLY_AGE_MAX_S = 30.0  # the time in a slower reply is ignored: the machine may
 
 
 class ClusterFacts:
-    """The cluster time and feature level, as last reported by the leader.
+    """The cluster time and the use of erasure coding, as last reported by the leader.
 
     A server's wall clock can be off by days and can be stepped at any moment. Tokens expire by the masters' time, so
     this class extrapolates that time with a monotonic clock that keeps running during suspend.
     """
 
     def __init__(self, clock: Clock = SYSTEM_CLOCK, count_s: Callable[[], float] = boot_s) -> None:
-        self.level = LEVEL_FIRST  # no format of a higher feature level (dfs.rules.feature_level) is written to disk
-        self.is_reported = False  # whether `level` has come from a leader that has chosen it
         self.has_groups = False  # whether a chunk that is not stored here may have to be decoded
         self._clock = clock
         self._count_s = count_s
@@ -522,12 +531,9 @@ class ClusterFacts:
         return self._count_s()
 
     def update(self, reply: m.HeartbeatReply, asked_s: float) -> None:
-        """Update the feature level and cluster time from a reply. Older leaders send neither."""
-        self.level = reply.level
-        self.is_reported = not reply.is_new
         self.has_groups = reply.has_groups or (self.has_groups and reply.must_register)
         now_s = self._count_s()
-        if reply.clock_ms and now_s - asked_s <= REPLY_AGE_MAX_S:
+        if now_s - asked_s <= REPLY_AGE_MAX_S:
             self._zero_ms = reply.clock_ms - round(now_s * 1000)
         self.on_reply(reply)
 

@@ -74,7 +74,7 @@ class RaftTransport:
         self._links: dict[str, Link] = {}
         self._pending_links: set[Link] = set()  # unauthenticated or not accepted
         self._dial_after_s: dict[str, float] = {}  # end of the backoff, by peer
-        self._dials_tls: dict[str, bool] = {}  # by peer, if the next attempt differs from the `encrypt` setting
+        self._tls_peers: set[str] = set()  # those that refused plaintext at the latest attempt
         self._review_at_s = 0.0
         self._lost_heard_at_s: dict[str, float] = {}  # by peer: when its last closed connection delivered data
         self._hung_up: dict[str, int] = {}  # consecutive connections that a peer closed without a message
@@ -152,14 +152,10 @@ class RaftTransport:
         for _ in range(CLOSING_TURNS):
             await asyncio.sleep(0)
 
-    @property
-    def _allows_plaintext(self) -> bool:
-        """Unlike the client port, allow plaintext while the level is unknown: this master may join an older cluster."""
-        return not (self._key.hellos.encrypt and self._key.hellos.is_tls_everywhere)
-
     def new_session(self, wanted: str | None, binding: str) -> LinkSession:
         keys = {number: keys.raft for number, keys in self._key.ring.refresh().for_nodes.items()}
-        return LinkSession(keys, self._name, None, wanted, binding=binding, accepts_plaintext=self._allows_plaintext)
+        accepts_plaintext = not self._key.hellos.encrypt
+        return LinkSession(keys, self._name, None, wanted, binding=binding, accepts_plaintext=accepts_plaintext)
 
     def _accept(self) -> Link:
         link = Link(self, None)
@@ -206,7 +202,7 @@ class RaftTransport:
             if self._is_new(peer, "name"):
                 _log.warning("raft_name_failed", peer=peer, reason=name_error(address, error).message)
             return
-        is_tls = self._dials_tls.get(peer, self._key.hellos.encrypt) or not self._allows_plaintext
+        is_tls = self._key.hellos.encrypt or peer in self._tls_peers
         link = Link(self, peer, dials_tls=is_tls)
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
@@ -219,11 +215,9 @@ class RaftTransport:
         finally:
             if not link.is_accepted:
                 link.abort()
-        self._dials_tls.pop(peer, None)
+        self._tls_peers.discard(peer)
         if isinstance(link.failure, TlsRequired):
-            self._dials_tls[peer] = True
-        elif is_tls and not link.is_encrypted:  # a release without TLS closes the connection
-            self._dials_tls[peer] = False
+            self._tls_peers.add(peer)
         self._hung_up[peer] = 0 if link.is_accepted else self._hung_up.get(peer, 0) + 1
         if self._hung_up[peer] >= HUNG_UP_MAX:
             self._back_off(peer)
@@ -373,11 +367,11 @@ class RaftTransport:
         return 0 if link is None else link.backlog
 
     def _close_invalid(self) -> None:
-        """Close connections whose secret was dropped or that must now use TLS. The dialer reconnects."""
+        """Close connections whose secret was dropped. The dialer reconnects."""
         accepted = self._key.ring.refresh().for_nodes
         for peer, link in list(self._links.items()):
-            if link.secret_number not in accepted or not (link.is_encrypted or self._allows_plaintext):
-                _log.info("raft_link_renewed", peer=peer, secret_number=link.secret_number, tls=link.is_encrypted)
+            if link.secret_number not in accepted:
+                _log.info("raft_link_renewed", peer=peer, secret_number=link.secret_number)
                 link.abort()
 
     def check_links(self) -> None:

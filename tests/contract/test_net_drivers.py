@@ -344,11 +344,11 @@ def read_to_end(sock: socket.socket) -> bytes:
     return data
 
 
-def initiator(endpoint: str, key: ClusterKey = KEY, *, is_old: bool = False) -> Handshake:
+def initiator(endpoint: str, key: ClusterKey = KEY) -> Handshake:
     """Return an initiator's handshake for a connection to `endpoint`."""
     nonce = secrets.token_bytes(NONCE_SIZE)
     endpoints = endpoint, ""
-    return Handshake(Role.INITIATOR, key.handshake_key, key.cluster, nonce, endpoints=endpoints, is_old=is_old)
+    return Handshake(Role.INITIATOR, key.handshake_key, key.cluster, nonce, endpoints=endpoints)
 
 
 def handshake_proof(sock: socket.socket, handshake: Handshake) -> bytes:

@@ -17,7 +17,6 @@ from pathlib import Path
 import pytest
 
 from dfs.errors import AuthenticationFailed, ConnectionFailed, DeadlineExceeded, DfsError, Overloaded, ProtocolError
-from dfs.master.state.levels import LEVEL_TLS
 from dfs.net.aio.channel import AioChannel
 from dfs.net.aio.server import AioServer, RequestContext
 from dfs.net.blocking import local, tls_socket
@@ -31,7 +30,6 @@ from dfs.net.security import port, tls
 from dfs.net.security.auth import ClusterKey
 from dfs.net.security.caller import NODE, Caller, KeyGate
 from dfs.net.security.handshake import OLD_HELLO_MAGIC, OLD_HELLO_SIZE
-from dfs.net.security.hello_formats import HelloKind
 from dfs.net.security.secret_file import Secret, SecretState, format_secrets
 from dfs.rules.addresses import split_address
 from dfs.rules.ids import new_server_id
@@ -56,10 +54,8 @@ def _frequent_reviews(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(f"dfs.net.{name}", 0.01)
 
 
-def node_key(*, encrypt: bool = False, level: int = 0) -> ClusterKey:
-    key = ClusterKey.from_secret(SECRET, "demo", encrypt=encrypt)
-    key.hellos.known_level = lambda: level
-    return key
+def node_key(*, encrypt: bool = False) -> ClusterKey:
+    return ClusterKey.from_secret(SECRET, "demo", encrypt=encrypt)
 
 
 def user_key(issuer: ClusterKey | None = None, number: int = 0) -> ClusterKey:
@@ -176,24 +172,24 @@ def test_tls_is_used_if_either_side_has_encrypt(serving: Serve, ask: Ask, client
 
 
 @both_servers
-@pytest.mark.parametrize(("level", "is_accepted"), [(0, False), (LEVEL_TLS - 1, True), (LEVEL_TLS, False)])
-def test_plaintext_is_accepted_only_at_a_known_older_level(serving: Serve, level: int, is_accepted: bool) -> None:
-    with (
-        serving(node_key(encrypt=True, level=level)) as served,
-        Channel.connect(served.address, node_key(), soon()) as channel,
-    ):
+@pytest.mark.parametrize("encrypt", [False, True])
+def test_status_says_whether_plaintext_is_accepted(serving: Serve, encrypt: bool) -> None:
+    with serving(node_key(encrypt=encrypt)) as served, Channel.connect(served.address, node_key(), soon()) as channel:
         status = status_of(channel)
-    assert (status.encrypt, status.accepts_plaintext, status.plaintext_count) == (True, is_accepted, int(is_accepted))
+    assert (status.encrypt, status.accepts_plaintext, status.plaintext_count) == (
+        encrypt,
+        not encrypt,
+        int(not encrypt),
+    )
 
 
 @pytest.mark.guarantee("Traffic is encrypted")
 @both_servers
-@pytest.mark.parametrize("kind", [HelloKind.PLAINTEXT, HelloKind.OLD])
-def test_a_valid_plaintext_proof_is_refused(serving: Serve, kind: HelloKind) -> None:
+def test_a_valid_plaintext_proof_is_refused(serving: Serve) -> None:
     """The client ignores the version mismatch that announces the refusal."""
     with serving(node_key(encrypt=True)) as served:
         stream = SocketStream.connect(served.address, soon(), is_bulk=False)
-        handshake = node_key().initiator((stream.endpoint(is_ours=False), served.address), kind)
+        handshake = node_key().initiator((stream.endpoint(is_ours=False), served.address), is_encrypted=False)
         handshake._finish = lambda: setattr(handshake, "is_done", True)  # type: ignore[method-assign]
         stream.send(handshake.start(), soon())
         while not handshake.is_done:
@@ -203,39 +199,14 @@ def test_a_valid_plaintext_proof_is_refused(serving: Serve, kind: HelloKind) -> 
         assert not served.callers
 
 
-@both_servers
-def test_plaintext_connections_are_closed_when_the_upgrade_is_finished(serving: Serve) -> None:
-    key = node_key(encrypt=True, level=LEVEL_TLS - 1)
-    with (
-        serving(key) as served,
-        Channel.connect(served.address, node_key(), soon()) as plain,
-        Channel.connect(served.address, node_key(encrypt=True), soon()) as encrypted,
-    ):
-        assert plain.call(Ping(), soon()) == PONG
-        key.hellos.known_level = lambda: LEVEL_TLS
-        assert plain.wait_readable(soon())
-        assert status_of(encrypted).plaintext_count == 0
-
-
 @both_clients
-def test_fallback_to_plaintext_stops_once_all_nodes_have_tls(ask: Ask) -> None:
-    key = node_key(encrypt=True)
-    with socket.create_server(("127.0.0.1", 0)) as unused, serving_blocking(node_key(level=LEVEL_TLS)) as served:
-        address = f"127.0.0.1:{unused.getsockname()[1]}"
-        assert key.hellos.to_try(address, 0) == [HelloKind.TLS, HelloKind.PLAINTEXT, HelloKind.OLD]
-        ask(served.address, key)
-        assert key.hellos.to_try(address, 0) == user_key().hellos.to_try(address, 0) == [HelloKind.TLS]
-
-
-@both_clients
-def test_a_daemon_without_tls_is_dialled_again_in_plaintext(ask: Ask, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_client_with_encrypt_never_falls_back_to_plaintext(ask: Ask, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SocketStream, "starts_with_tls", lambda *_: False)
-    key = node_key(encrypt=True)
     with serving_blocking(node_key()) as served:
-        assert ask(served.address, key) == PONG
-        assert key.hellos.to_try(served.address, 0)[0] is HelloKind.PLAINTEXT
-        with pytest.raises(ConnectionFailed):
-            ask(served.address, user_key())
+        for key in node_key(encrypt=True), user_key():
+            with pytest.raises(ConnectionFailed):
+                ask(served.address, key)
+        assert not served.callers
 
 
 def test_plaintext_client_does_not_import_ssl() -> None:
@@ -273,7 +244,7 @@ def test_initiators_proof_for_another_certificate_is_refused(serving: Serve) -> 
     with serving(node_key(encrypt=True)) as served:
         stream = SocketStream.connect(served.address, soon(), is_bulk=False)
         binding = stream.start_tls(soon(), is_server=False)
-        handshake = node_key().initiator((binding, binding), HelloKind.TLS)
+        handshake = node_key().initiator((binding, binding), is_encrypted=True)
         stream.send(handshake.start(), soon())
         while not handshake.is_done:
             handshake.receive(bytes(stream.take(handshake.needed, soon())))
@@ -289,9 +260,7 @@ def test_old_hello_is_refused_inside_tls(serving: Serve) -> None:
         contextlib.closing(SocketStream.connect(served.address, soon(), is_bulk=False)) as stream,
     ):
         stream.start_tls(soon(), is_server=False)
-        hello = node_key().initiator(("", ""), HelloKind.OLD).start()
-        assert (hello[:4], len(hello)) == (OLD_HELLO_MAGIC, OLD_HELLO_SIZE)
-        stream.send(hello, soon())
+        stream.send(OLD_HELLO_MAGIC + bytes([1, 1, 1, 0]).ljust(OLD_HELLO_SIZE - len(OLD_HELLO_MAGIC)), soon())
         with pytest.raises(ConnectionFailed):
             stream.take(1, soon())
 

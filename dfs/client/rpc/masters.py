@@ -29,6 +29,7 @@ from dfs.client.rpc.cluster_identity import ClusterIdentity
 from dfs.client.rpc.connections import ChannelPool, ForkGuard, exchange, next_request_id, receive_answer, send_call
 from dfs.client.rpc.handshake_queue import HandshakeQueue
 from dfs.client.rpc.interceptors import Ask, Interceptor, Mutate, Send, chain
+from dfs.client.rpc.level_check import LevelCheck
 from dfs.client.rpc.master_addresses import MasterAddresses
 from dfs.client.rpc.outage import Outage, is_network_failure
 from dfs.errors import (
@@ -208,6 +209,7 @@ class Masters:
         if interceptors:
             self._intercepted = chain([one.wrap_ask for one in interceptors], self._call)
         self._cluster = cluster
+        self._level = LevelCheck(cluster)
         self._configured = addresses
         self._pool = pool
         self._attempt_timeout_s = attempt_timeout_s
@@ -252,7 +254,7 @@ class Masters:
             if isinstance(reply, m.GetMasterStatusReply):
                 self.known.learn(reply.masters, is_leader=reply.master.role == "leader")
                 self._has_refreshed = True
-                if self._identity is not None:  # a cluster gets it with a feature level, which needs no restart
+                if self._identity is not None:  # a new cluster gets it after the first connections
                     self._identity.learn(reply)
 
     def close(self) -> None:
@@ -304,8 +306,11 @@ class Masters:
                 continue
             if deadline.has_passed:
                 break
+            attempt = self._timeout(address, self._attempt_timeout_s, deadline)
             try:
-                return self.ask(address, message, reply, self._timeout(address, self._attempt_timeout_s, deadline))
+                with self._pool.channel(address, attempt, verify=self._verify) as channel:
+                    self._level.verify(channel, message, attempt)
+                return self.ask(address, message, reply, attempt)
             except DeadlineExceeded, ConnectionFailed:
                 with self._lock:
                     self._unresponsive_until_s[address] = time.monotonic() + UNRESPONSIVE_S
@@ -351,6 +356,9 @@ class Masters:
             or address in self._unresponsive_until_s
             or (channel := self._pool.take_idle(address)) is None
         ):
+            return None
+        if self._level.is_due(channel, message):
+            self._pool.give(address, channel)
             return None
         attempt = self._timeout(address, self._attempt_timeout_s, deadline)
         poll_interval_s = self._attempt_timeout_s / LEADER_POLL_DIVISOR
@@ -441,10 +449,12 @@ class Masters:
             if asked is None:
                 connect_s = min(timeout_s, attempt_timeout_s(CONNECT_TIMEOUT_S, timeouts))
                 channel = self._take_channel(address, connect_s, deadline)
-                attempt, is_sent = self._timeout(address, timeout_s, deadline), True
+                attempt = self._timeout(address, timeout_s, deadline)
             else:
                 channel, attempt = asked.channel, asked.attempt
             with self._pool.lent(address, channel):
+                self._level.verify(channel, message, attempt)
+                is_sent = True
                 answer = self._exchange(address, channel, message, attempt, asked)
                 self.outage.record_reply()
                 is_refused = isinstance(answer, m.ErrorReply) and answer.code == AuthenticationFailed.code
@@ -455,7 +465,7 @@ class Masters:
             return None
         except InvalidArgument:  # the message could not be encoded, so nothing was sent
             raise
-        except (NotLeader, NoQuorum) as error:  # the answer to the check of a new connection
+        except (NotLeader, NoQuorum, Unsupported) as error:  # the result of a check of the master
             return m.ErrorReply.of(error)
         except Overloaded as error:  # the master closed the connection without executing the request
             history.record_result(address, _brief(error))

@@ -8,7 +8,6 @@ import asyncio
 import contextlib
 import math
 import socket
-import time
 from collections.abc import Callable
 from functools import partial
 from typing import Final, cast
@@ -19,7 +18,6 @@ from dfs.net.messages import ErrorReply, Message, decode, encode
 from dfs.net.resolver import NAMES
 from dfs.net.security.auth import ClusterKey
 from dfs.net.security.handshake import HANDSHAKE_TIMEOUT_S, TLS_FIRST_BYTE, Handshake, Role
-from dfs.net.security.hello_formats import HelloKind
 from dfs.net.sockets import (
     address_text,
     connect_error,
@@ -51,19 +49,17 @@ class FrameConnection(asyncio.Protocol):
         address: str,
         handshake_timeout_s: float = HANDSHAKE_TIMEOUT_S,
         stall_timeout_s: float = STALL_TIMEOUT_S,
-        *,
-        kind: HelloKind = HelloKind.PLAINTEXT,
     ) -> None:
         """Set up one side of a connection. `address` is the listening side's address, as configured or dialled.
 
-        `kind` applies to the connecting side. The listening side detects it from the first bytes.
+        The listening side detects TLS from the first bytes.
         """
         self.peer = "unknown"
         self.failure: DfsError | None = None  # the reason why this side aborted the connection
         self.loop = asyncio.get_running_loop()
         self.is_write_paused = False
         self.handshake: Handshake  # set by `connection_made`
-        self._role, self._key, self._address, self._kind = role, key, address, kind
+        self._role, self._key, self._address = role, key, address
         self._tls: TlsSession | None = None
         self._is_kind_known = role is Role.INITIATOR
         self._handshake_timeout_s = handshake_timeout_s
@@ -169,7 +165,7 @@ class FrameConnection(asyncio.Protocol):
                 self.fail(ConnectionFailed(why, address=self.peer))
                 return
         self._after("handshake", self._handshake_timeout_s, "the peer did not authenticate in time")
-        if self._kind is HelloKind.TLS:
+        if self._role is Role.INITIATOR and self._key.hellos.dials_tls:
             self._start_tls(b"")
         elif hello := self.handshake.start():
             self._transport.write(hello)
@@ -227,7 +223,7 @@ class FrameConnection(asyncio.Protocol):
 
     def _new_handshake(self, endpoints: tuple[str, str]) -> Handshake:
         if self._role is Role.INITIATOR:
-            return self._key.initiator(endpoints, self._kind)
+            return self._key.initiator(endpoints, is_encrypted=self._tls is not None)
         return self._key.acceptor(endpoints, is_encrypted=self._tls is not None)
 
     def _start_tls(self, data: bytes) -> None:
@@ -326,8 +322,8 @@ class FrameConnection(asyncio.Protocol):
 class _ClientConnection(FrameConnection):
     """The connection of an `AioChannel`. It matches replies to calls by request ID."""
 
-    def __init__(self, address: str, key: ClusterKey, handshake_timeout_s: float, kind: HelloKind) -> None:
-        super().__init__(Role.INITIATOR, key, address, handshake_timeout_s, kind=kind)
+    def __init__(self, address: str, key: ClusterKey, handshake_timeout_s: float) -> None:
+        super().__init__(Role.INITIATOR, key, address, handshake_timeout_s)
         self.calls: dict[int, asyncio.Future[Message]] = {}
         self.authenticated: asyncio.Future[None] = self.loop.create_future()
         self.authenticated.add_done_callback(_retrieve)
@@ -336,7 +332,6 @@ class _ClientConnection(FrameConnection):
         self.may_write.set()
 
     def ready(self) -> None:
-        self._key.hellos.record_success(self._address, time.monotonic(), self._kind, self.handshake)
         if not self.authenticated.done():
             self.authenticated.set_result(None)
 
@@ -383,17 +378,16 @@ class AioChannel:
     async def connect(cls, address: str, key: ClusterKey, deadline: Deadline) -> AioChannel:
         """Return an authenticated connection; raise `ConnectionFailed`, `AuthenticationFailed`, `VersionMismatch`,
         `ProtocolError` (not a dfs port) or `DeadlineExceeded`."""
-        kinds = key.hellos.to_try(address, time.monotonic())
         while True:
-            connection = await dial(address, deadline, partial(_ClientConnection, address, key, kind=kinds.pop(0)))
+            connection = await dial(address, deadline, partial(_ClientConnection, address, key))
             try:
                 async with asyncio.timeout(deadline.remaining_s()):
                     await connection.authenticated
                 return cls(address, connection)
             except DfsError:
-                kinds = key.hellos.after_failure(connection.handshake, [] if connection.has_tls else kinds)
-                if not kinds:
+                if not connection.handshake.is_tls_required:
                     raise
+                key.hellos.dials_tls = True
             except TimeoutError as error:
                 connection.fail(ConnectionFailed("connection attempt abandoned"))
                 raise connect_error(address, error) from None

@@ -21,7 +21,6 @@ from dfs.net.messages.transport import PROGRESS_ID_MIN, GetTransportStatus, Prog
 from dfs.net.security.auth import ClusterKey
 from dfs.net.security.caller import NODE, Caller
 from dfs.net.security.handshake import Handshake, admission
-from dfs.net.security.hello_formats import HelloKind
 from dfs.net.security.port import BUSY, EVICTED, Eviction, Peer, Port
 from dfs.rules.checksum import Buffer
 from dfs.runtime.clock import NOW, Deadline, StallTimeout
@@ -73,6 +72,7 @@ class Channel:
         self.address = stream.address
         self.caller = caller  # the authenticated initiator of an accepted connection
         self.key: ClusterKey | None = None  # the credential of a dialled connection
+        self.peer_level = 0  # the highest feature level that the peer of a dialled connection supports
         self.via = ""  # the address of the master that relays a dialled connection
         self._stream = stream
         self._port = port  # the listening port of an accepted connection
@@ -107,8 +107,9 @@ class Channel:
         dial = partial(SocketStream.connect, address, deadline, is_bulk=bulk, proxy=key.proxy, bandwidth=bandwidth)
         if via:
             dial = partial(cls._dial_through, via, address, key, deadline, bandwidth)
-        channel = cls(dialled_stream(dial, address, key, deadline))
-        channel.key, channel.via = key, via
+        stream, peer_level = dialled_stream(dial, address, key, deadline)
+        channel = cls(stream)
+        channel.key, channel.via, channel.peer_level = key, via, peer_level
         return channel
 
     @classmethod
@@ -447,7 +448,7 @@ def accept_stream(
     """
     port = port or Port(key, address)
     endpoint = stream.endpoint(is_ours=True)
-    if stream.is_local and not key.hellos.accepts_plaintext:
+    if stream.is_local and key.hellos.encrypt:
         address = ""  # this name is the same on every machine, so its proof could be relayed over the network
     handshake = key.acceptor((endpoint, address or endpoint), is_encrypted=False, is_local=stream.is_local)
     with _closing_on_error(stream, handshake):
@@ -474,30 +475,27 @@ def accept_stream(
 
 def dialled_stream[StreamT: SocketStream](
     dial: Callable[[], StreamT], address: str, key: ClusterKey, deadline: Deadline
-) -> StreamT:
-    """Connect to `address` by calling `dial`, authenticate, and return the stream.
+) -> tuple[StreamT, int]:
+    """Connect to `address` by calling `dial`, authenticate, and return the stream and the peer's feature level.
 
-    A peer that refuses or does not recognize one kind of connection is dialled again with another.
+    A peer that refuses plaintext is dialled again with TLS. A Unix socket has no TLS.
     """
-    stream = dial()
-    kinds = key.hellos.to_try(address, time.monotonic(), is_local=stream.is_local)
     while True:
-        kind = kinds.pop(0)
-        handshake = key.initiator((stream.endpoint(is_ours=False), address), kind)
+        stream = dial()
+        handshake = key.initiator((stream.endpoint(is_ours=False), address), is_encrypted=False)
+        if key.hellos.dials_tls and not stream.is_local:
+            with _closing_on_error(stream, handshake):
+                binding = stream.start_tls(deadline, is_server=False)
+            handshake = key.initiator((binding, binding), is_encrypted=True)
         try:
-            if kind is HelloKind.TLS:
-                with _closing_on_error(stream, handshake):
-                    binding = stream.start_tls(deadline, is_server=False)
-                handshake, kinds = key.initiator((binding, binding), kind), []
             with _closing_on_error(stream, handshake):
                 _run_handshake(stream, handshake, deadline)
         except DfsError:
-            if not (kinds := key.hellos.after_failure(handshake, kinds)):
+            if stream.is_local or not handshake.is_tls_required:
                 raise
+            key.hellos.dials_tls = True
         else:
-            key.hellos.record_success(address, time.monotonic(), kind, handshake)
-            return stream
-        stream = dial()
+            return stream, handshake.peer_level
 
 
 def _run_handshake(stream: SocketStream, handshake: Handshake, deadline: Deadline) -> None:
@@ -521,7 +519,7 @@ def _closing_on_error(stream: SocketStream, handshake: Handshake) -> Iterator[No
         if not is_lost:
             raise _with_address(error, stream.address) from None
         error = handshake.end_of_stream(stream.address)
-        if stream.proxy and handshake.may_know_other_hello:  # nothing has arrived
+        if stream.proxy and handshake.is_unanswered:
             why = f"the proxy {stream.proxy} cannot reach it; is the daemon running?"
             error = ConnectionFailed(f"cannot connect to {stream.address}: {why}", address=stream.address)
         raise error from None

@@ -111,7 +111,8 @@ class LocalChannel(Channel):
 
         Other errors are those of `Channel.connect`.
         """
-        return cls(dialled_stream(lambda: cls._enter(server_id, deadline), local_address(server_id), key, deadline))
+        stream, _ = dialled_stream(lambda: cls._enter(server_id, deadline), local_address(server_id), key, deadline)
+        return cls(stream)
 
     @staticmethod
     def _enter(server_id: ServerId, deadline: Deadline) -> LocalStream:

@@ -20,7 +20,7 @@ from dfs.errors import ConfigError, DfsError, TokenExpired, TokenInvalid
 from dfs.net.security.access_key import AccessKey, derive_secret
 from dfs.net.security.caller import Caller
 from dfs.net.security.handshake import NONCE_SIZE, Handshake, Role
-from dfs.net.security.hello_formats import HelloFormats, HelloKind
+from dfs.net.security.hello_formats import HelloFormats
 from dfs.net.security.keyring import DerivedKeys, FileKeyRing, KeyRing, KeySet
 from dfs.net.security.secret_file import SECRET_SIZE_MIN, Secret, SecretState
 from dfs.net.security.secret_file import make_secret as make_secret  # noqa: PLC0414 - re-exported
@@ -93,7 +93,7 @@ class ClusterKey:
     def from_access_key(cls, key: AccessKey) -> ClusterKey:
         """Return the keys of a client that authenticates with an access key."""
         ring = KeyRing(KeySet(DerivedKeys(key.secret_number, key.secret)))
-        return cls(key.cluster, ring, HelloFormats(is_tls_only=True), key)
+        return cls(key.cluster, ring, HelloFormats(encrypt=True), key)
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, ClusterKey) and self.ring.keys.current == other.ring.keys.current
@@ -134,7 +134,7 @@ class ClusterKey:
         secret = derive_secret(keys.derivation, key_id, generation)
         return AccessKey(self.cluster, key_id, generation, secret_number, secret)
 
-    def initiator(self, endpoints: tuple[str, str], kind: HelloKind) -> Handshake:
+    def initiator(self, endpoints: tuple[str, str], *, is_encrypted: bool) -> Handshake:
         """Return the connecting side of a new handshake. See `Handshake` for the arguments."""
         current, key = self.ring.refresh().current, self.access_key
         return Handshake(
@@ -143,14 +143,13 @@ class ClusterKey:
             self.cluster,
             secrets.token_bytes(NONCE_SIZE),
             endpoints=endpoints,
-            is_old=kind is HelloKind.OLD,
-            is_encrypted=kind is HelloKind.TLS,
+            is_encrypted=is_encrypted,
             identity=Caller(key.id, key.generation, key.secret_number) if key else Caller(secret_number=current.number),
         )
 
     def acceptor(self, endpoints: tuple[str, str], *, is_encrypted: bool, is_local: bool = False) -> Handshake:
         """Return the listening side of a new handshake. A Unix socket (`is_local`) always accepts plaintext."""
-        current, hellos = self.ring.refresh().current, self.hellos
+        current = self.ring.refresh().current
         return Handshake(
             Role.ACCEPTOR,
             current.handshake,
@@ -160,9 +159,7 @@ class ClusterKey:
             is_encrypted=is_encrypted,
             identity=Caller(secret_number=current.number),
             find_key=self.handshake_key_of,
-            accepts_old=hellos.accepts_old_hello and hellos.accepts_plaintext,
-            accepts_plaintext=is_local or hellos.accepts_plaintext,
-            is_tls_everywhere=hellos.is_tls_everywhere,
+            accepts_plaintext=is_local or not self.hellos.encrypt,
         )
 
     def handshake_key_of(self, named: Caller) -> bytes | None:

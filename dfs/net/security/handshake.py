@@ -2,12 +2,12 @@
 
 Both sides prove knowledge of the cluster key by challenge and response, in one round trip:
 
-    initiator -> acceptor   hello            versions, role, a 32-byte nonce, key ID
+    initiator -> acceptor   hello            levels, role, a 32-byte nonce, key ID
     acceptor -> initiator   hello, 3 proofs  HMAC-SHA256 of the acceptor's label, cluster name, both hellos, endpoint
     initiator -> acceptor   proof            the same with the initiator's label and the dialled endpoint
 
 The labels and hellos contain the roles and nonces, which defeats reflection and replay. The hellos contain the
-versions, which prevents a downgrade. Each proof is bound to the accepting endpoint, which prevents relaying: a process
+levels, which prevents a downgrade. Each proof is bound to the accepting endpoint, which prevents relaying: a process
 that takes over the port of a stopped daemon can obtain proofs only for the endpoint that it connects to itself, which
 is not the one that the initiator dialled. Inside TLS the endpoint is the SHA-256 of the acceptor's certificate (channel
 binding, RFC 5929), so the proofs fail if anything between the two sides terminates TLS.
@@ -21,16 +21,9 @@ secret from a wrong endpoint.
 The initiator's hello names a secret by its number, and optionally an access key derived from it. The acceptor proves
 the same one. An access key requires TLS, and then receives one more message: its admission, or the reason for refusal.
 
-Nodes at feature level 1 use the old hello: the first 40 bytes with the magic number `DFSh`. Each side sends one unbound
-proof, whose label has a 1 in place of the 2, so an attacker that poses as an old node can relay it. An acceptor replies
-in the format it received. A node that does not recognize a hello closes the connection silently, so the initiator
-reconnects with the other format. `HelloFormats` caches the result, so that a rolling upgrade does not cost an extra
-connection per call.
-
-Until the upgrade is finished, any node may be rolled back, so an address that accepted the new hello may later accept
-only the old one. Masters know when the upgrade is finished and old clients are to be rejected (`is_upgraded`), and
-announce it in their authenticated hellos. Every process that connects to them then permanently stops sending and
-accepting the old hello.
+Each hello announces the highest feature level of the sender's release, and the lowest that it demands of the peer.
+Releases up to 0.7.0 send 1 in both fields, and accept any higher announcement. An acceptor refuses an initiator by
+demanding more than that one has announced, which every release reports to its user as a version mismatch.
 """
 
 import enum
@@ -41,20 +34,18 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from dfs.errors import AuthenticationFailed, ConnectionFailed, DfsError, ProtocolError, VersionMismatch, from_code
-from dfs.net.frames import VERSION
 from dfs.net.security.caller import NODE, Caller
+from dfs.rules.feature_level import LEVEL, LEVEL_PREVIOUS
 
 HELLO_MAGIC: Final = b"DFSk"
-OLD_HELLO_MAGIC: Final = b"DFSh"
+OLD_HELLO_MAGIC: Final = b"DFSh"  # of 0.1.0, which is always refused
 NONCE_SIZE: Final = 32
 PROOF_SIZE: Final = 32
-VERSION_MIN: Final = 1  # the oldest supported frame version
-VERSION_MAX: Final = VERSION
 HANDSHAKE_TIMEOUT_S: Final = 30.0  # then a peer is disconnected; three round trips of a congested ssh tunnel must fit
 TLS_FIRST_BYTE: Final = 0x16  # a TLS connection starts with a handshake record, a plaintext one with "D"
 REFUSAL_SIZE_MAX: Final = 2048  # bytes of the reason for refusing an access key
 
-# magic, version_min, version_max, role, secret number, nonce, key id, generation
+# magic, level_min, level, role, secret number, nonce, key id, generation
 _HELLO = struct.Struct(f"<4sBBBB{NONCE_SIZE}s16sI")
 HELLO_SIZE: Final = _HELLO.size
 OLD_HELLO_SIZE: Final = 40
@@ -63,13 +54,14 @@ _SIZES: Final = {HELLO_MAGIC: HELLO_SIZE, OLD_HELLO_MAGIC: OLD_HELLO_SIZE}
 
 ANSWER_SIZE: Final = HELLO_SIZE + 3 * PROOF_SIZE  # the acceptor's hello, one unbound proof and two bound proofs
 _UNBOUND: Final = b""  # the endpoint of an unbound proof, which shows only knowledge of the secret
+_NO_LEVEL: Final = 1  # in a level field of a hello: nothing is demanded, or announced
+_LEVEL_ASSUMED: Final = 7  # for a peer that announces none
 _NODE: Final = bytes(16)  # the key ID that selects the cluster secret itself
 _ADMISSION_SIZE = struct.Struct("<H")
 
-# Flags in the generation field of the acceptor's hello. Feature level 2 reads any flag as the first.
-_REJECTS_OLD: Final = 1
-_REQUIRES_TLS: Final = 2  # only with versions that the initiator does not support
-_TLS_EVERYWHERE: Final = 4  # only inside TLS: all nodes of the cluster support TLS
+# Flags in the generation field of the acceptor's hello.
+_NO_FALLBACK: Final = 1 | 4  # always set: release 0.7.0 then stops falling back to weaker handshakes
+_REQUIRES_TLS: Final = 2
 
 
 class Role(enum.IntEnum):
@@ -79,21 +71,17 @@ class Role(enum.IntEnum):
     ACCEPTOR = 2
 
 
-_LABELS: Final = {
-    (HELLO_MAGIC, Role.INITIATOR): b"dfs handshake 2 initiator",
-    (HELLO_MAGIC, Role.ACCEPTOR): b"dfs handshake 2 acceptor",
-    (OLD_HELLO_MAGIC, Role.INITIATOR): b"dfs handshake 1 initiator",
-    (OLD_HELLO_MAGIC, Role.ACCEPTOR): b"dfs handshake 1 acceptor",
-}
+_OLD_LABEL: Final = b"dfs handshake 1 acceptor"
+_LABELS: Final = {Role.INITIATOR: b"dfs handshake 2 initiator", Role.ACCEPTOR: b"dfs handshake 2 acceptor"}
 _TLS_LABELS: Final = {Role.INITIATOR: b"dfs handshake 3 initiator", Role.ACCEPTOR: b"dfs handshake 3 acceptor"}
 
 
 class _Hello(NamedTuple):
-    """The fields of a hello, the first handshake message. At feature level 1 it ends after the nonce."""
+    """The fields of a hello, the first handshake message."""
 
     magic: bytes
-    version_min: int
-    version_max: int
+    level_min: int
+    level: int
     role: int
     secret_number: int
     nonce: bytes
@@ -116,8 +104,7 @@ class Handshake:
 
     `nonce` is NONCE_SIZE random bytes that are never reused. `endpoints` are two names for the acceptor's end of the
     connection; at least one must match a name that the peer uses. Inside TLS (`is_encrypted`), both are the hash of
-    the acceptor's certificate. `versions` are the oldest and newest supported frame versions. `is_old` makes the
-    connecting side use the handshake of feature level 1, and `accepts_old` lets the listening side accept it.
+    the acceptor's certificate. `level` is the feature level to announce.
 
     `identity` names the secret or access key to which `key` belongs. The listening side calls `find_key` for any other
     that the peer names. If `caller` is an access key once it is done, the listening side must send `admission`.
@@ -131,14 +118,11 @@ class Handshake:
         nonce: bytes,
         *,
         endpoints: tuple[str, str],
-        versions: tuple[int, int] = (VERSION_MIN, VERSION_MAX),
-        is_old: bool = False,
+        level: int = LEVEL,
         is_encrypted: bool = False,
         identity: Caller = NODE,
         find_key: Callable[[Caller], bytes | None] = lambda _: None,
-        accepts_old: bool = True,
         accepts_plaintext: bool = True,
-        is_tls_everywhere: bool = False,
     ) -> None:
         if len(nonce) != NONCE_SIZE:
             raise ValueError(f"a nonce must be {NONCE_SIZE} bytes, got {len(nonce)}")
@@ -146,37 +130,31 @@ class Handshake:
         self._peer_role = Role.ACCEPTOR if role is Role.INITIATOR else Role.INITIATOR
         self._key = key
         self._cluster = cluster.encode()
-        self._endpoints = (
-            [] if is_old else [b"at " + endpoint.encode() for endpoint in endpoints]
-        )  # the old hello is unbound
-        self._accepts_old = accepts_old
+        self._endpoints = [b"at " + endpoint.encode() for endpoint in endpoints]
         self._accepts_plaintext = accepts_plaintext
         self._find_key = find_key
         self._admission_size: int | None = None
         self._flags = 0  # of the acceptor's hello; trusted only after its proof
         self._is_proved = False  # the acceptor's proof has been verified
-        generation = identity.generation
-        if role is Role.ACCEPTOR:
-            generation = 0 if accepts_old else _REJECTS_OLD
-            generation |= _TLS_EVERYWHERE if is_encrypted and is_tls_everywhere else 0
+        generation = identity.generation if role is Role.INITIATOR else _NO_FALLBACK
         self._own = _Hello(
-            HELLO_MAGIC, *versions, role, identity.secret_number, nonce, identity.key_id or _NODE, generation
+            HELLO_MAGIC, _NO_LEVEL, level, role, identity.secret_number, nonce, identity.key_id or _NODE, generation
         )
-        if is_old:
-            self._own = _Hello(OLD_HELLO_MAGIC, *versions, role, 0, nonce)
         self._pending = b""  # the part of the peer's hello received so far
         # The input of each side's proofs without the endpoint; set after the hellos.
         self._own_transcript = self._peer_transcript = b""
         self._refusal: DfsError | None = None  # deferred until the peer has authenticated
-        self.needed: int = HELLO_SIZE if role is Role.INITIATOR and not is_old else OLD_HELLO_SIZE
+        self.needed: int = HELLO_SIZE if role is Role.INITIATOR else OLD_HELLO_SIZE
         self.is_done = False
         self.is_encrypted = is_encrypted
         self.identity = identity  # once done: the secret or access key that both sides have proved
-        self.version = 0  # the negotiated frame version, once done
-        self.rejects_old_hello = False  # once done: whether the acceptor announced that it rejects the old hello
-        self.may_know_other_hello = False  # whether the initiator's failure suggests retrying with the other hello
+        self.peer_level = 0  # once done: the highest feature level that the peer supports
         self.is_tls_required = False  # whether the initiator failed because the acceptor refuses plaintext
-        self.is_tls_everywhere = False  # once done: whether the acceptor announced that all nodes support TLS
+
+    @property
+    def is_unanswered(self) -> bool:
+        """Whether the initiator is still waiting for the acceptor's hello."""
+        return self._role is Role.INITIATOR and not self._own_transcript
 
     @property
     def caller(self) -> Caller:
@@ -196,6 +174,8 @@ class Handshake:
         if len(data) != self.needed or self.is_done:
             raise ValueError(f"the handshake expects {self.needed} bytes, got {len(data)}")
         self.needed = 0  # accept no more input after an error
+        if self._refusal and self._own.magic == OLD_HELLO_MAGIC:
+            raise self._refusal
         if not self._own_transcript:
             return self._receive_hello(data)
         if self._is_proved:
@@ -203,7 +183,7 @@ class Handshake:
             return b""
         if self._role is Role.INITIATOR:
             return self._receive_proofs([data[at : at + PROOF_SIZE] for at in range(0, len(data), PROOF_SIZE)])
-        if not any(self._is_proof(data, endpoint) for endpoint in self._endpoints or [_UNBOUND]):
+        if not any(self._is_proof(data, endpoint) for endpoint in self._endpoints):
             raise self._wrong_secret()
         self._finish()
         return b""
@@ -217,10 +197,9 @@ class Handshake:
                 f"{address} aborted the handshake after this node's proof: it timed out, has a different cluster "
                 "secret or cluster name, or dialled an address that is not this node's"
             )
-        self.may_know_other_hello = self._role is Role.INITIATOR and not self._own_transcript
         return ConnectionFailed(
-            f"{address} closed the connection during the handshake; if it is a dfs daemon, it is stopping, has reached "
-            "its connection limit, or runs an older release and must be upgraded",
+            f"{address} closed the connection during the handshake: it is stopping, overloaded, or too old and must be "
+            "upgraded",
             address=address,
         )
 
@@ -229,7 +208,7 @@ class Handshake:
     def _receive_hello(self, data: bytes) -> bytes:
         """Process the peer's first handshake message (hello), and return the listening side's reply.
 
-        The listening side reads the message in up to two parts, because the old format is shorter.
+        The listening side reads the message in up to two parts, because that of 0.1.0 is shorter.
         """
         self._pending += data
         size = _SIZES.get(self._pending[:4], 0)
@@ -239,7 +218,7 @@ class Handshake:
         peer = _Hello.unpack(self._pending)
         is_acceptor = self._role is Role.ACCEPTOR
         if is_acceptor and peer.magic == OLD_HELLO_MAGIC and not self.is_encrypted:
-            self._use_old_hello(peer)
+            return self._refuse_old_hello(peer)
         self._check(peer)
         if is_acceptor:
             self._select_key(peer)
@@ -247,11 +226,11 @@ class Handshake:
                 self._refuse_plaintext(peer)
         elif (peer.secret_number, peer.key_id) != (self._own.secret_number, self._own.key_id):
             raise self._secret_not_accepted(peer)  # its proofs cannot be verified
-        self._agree_on_version(peer)
+        self._compare_levels(peer)
         first, second = (self._pending, self._own.pack()) if is_acceptor else (self._own.pack(), self._pending)
-        transcript = struct.pack("<H", len(self._cluster)) + self._cluster + first + second
+        transcript = self._transcript(first, second)
         self._own_transcript, self._peer_transcript = (
-            (_TLS_LABELS[role] if self.is_encrypted else _LABELS[peer.magic, role]) + transcript
+            (_TLS_LABELS[role] if self.is_encrypted else _LABELS[role]) + transcript
             for role in (self._role, self._peer_role)
         )
         if is_acceptor:
@@ -263,25 +242,22 @@ class Handshake:
         self.needed = PROOF_SIZE * (1 + len(self._endpoints))
         return b""
 
-    def _use_old_hello(self, peer: _Hello) -> None:
-        """Switch to the handshake format of feature level 1, which the peer has used.
+    def _transcript(self, first: bytes, second: bytes) -> bytes:
+        return struct.pack("<H", len(self._cluster)) + self._cluster + first + second
 
-        If that format is disabled, advertise only versions newer than the peer's, so that it reports a version
-        mismatch.
-        """
-        own = self._own
-        versions = (own.version_min, own.version_max) if self._accepts_old else (min(peer.version_max + 1, 255),) * 2
-        self._own = _Hello(OLD_HELLO_MAGIC, *versions, self._role, 0, own.nonce)
-        self._endpoints = []
-        if not self._accepts_old:
-            self._refusal = VersionMismatch(
-                "the peer uses the handshake of an older release, but the cluster upgrade is finished; upgrade it"
-            )
+    def _refuse_old_hello(self, peer: _Hello) -> bytes:
+        """Return the answer that 0.1.0 reports as a version mismatch. Without a proof, it would blame the secret."""
+        demanded = min(peer.level + 1, 255)
+        self._own = _Hello(OLD_HELLO_MAGIC, demanded, demanded, self._role, 0, self._own.nonce)
+        self._refusal = VersionMismatch("the peer runs dfs 0.1.0, which is no longer supported; upgrade it")
+        self.needed = PROOF_SIZE  # wait until the peer has read the answer and closes
+        hello = self._own.pack()
+        return hello + self._proof(_OLD_LABEL + self._transcript(self._pending, hello), _UNBOUND)
 
     def _check(self, peer: _Hello) -> None:
         """Validate the peer's first handshake message."""
         own = self._own
-        if peer.magic != own.magic or (peer.magic == OLD_HELLO_MAGIC and peer.secret_number):
+        if peer.magic != own.magic:
             raise ProtocolError(
                 f"the peer does not use the dfs protocol (it sent {peer.magic!r}); is this another service's port?"
             )
@@ -321,29 +297,35 @@ class Handshake:
         )
 
     def _refuse_plaintext(self, peer: _Hello) -> None:
-        """Ask the initiator for TLS, and advertise newer versions, which a release without TLS reports to its user."""
-        version = min(peer.version_max + 1, 255)
-        flags = self._own.generation | _REQUIRES_TLS
-        self._own = self._own._replace(version_min=version, version_max=version, generation=flags)
+        """Ask the initiator for TLS. The demanded level makes its handshake fail."""
+        demanded = min(peer.level + 1, 255)
+        self._own = self._own._replace(level_min=demanded, generation=self._own.generation | _REQUIRES_TLS)
         self._refusal = self._refusal or VersionMismatch(
             "the peer connected without TLS, which this node requires; it reconnects with TLS unless it is too old"
         )
 
-    def _agree_on_version(self, peer: _Hello) -> None:
-        """Select the frame version. A mismatch is reported only after the peer has authenticated."""
-        own = self._own
-        self.version = min(own.version_max, peer.version_max)
-        if self.version < max(own.version_min, peer.version_min) and not self._refusal:
+    def _compare_levels(self, peer: _Hello) -> None:
+        """Refuse a peer whose release is too old or too new. That is reported only after it has authenticated."""
+        self.peer_level = _LEVEL_ASSUMED if peer.level == _NO_LEVEL else peer.level
+        if self._refusal:
+            return
+        if self._role is Role.ACCEPTOR and self.peer_level < LEVEL_PREVIOUS:
+            self._own = self._own._replace(level_min=LEVEL_PREVIOUS)
             self._refusal = VersionMismatch(
-                f"the peer supports protocol versions {peer.version_min} to {peer.version_max}, this node "
-                f"{own.version_min} to {own.version_max}; upgrade the older one"
+                f"the peer supports only feature level {self.peer_level}, but this node needs level {LEVEL_PREVIOUS} "
+                "or later; upgrade dfs on the peer"
+            )
+        elif self._own.level < peer.level_min:
+            self._refusal = VersionMismatch(
+                f"the peer needs feature level {peer.level_min} or later, but this release supports only level "
+                f"{self._own.level}; upgrade dfs on this machine"
             )
 
     # --- the proofs ---------------------------------------------------------------------------------------
 
     def _receive_proofs(self, proofs: list[bytes]) -> bytes:
         """Verify the listening side's HMAC proofs, and return this side's proof for the address that matched."""
-        for endpoint in self._endpoints or [_UNBOUND]:
+        for endpoint in self._endpoints:
             wanted = self._proof(self._peer_transcript, endpoint)
             if any(hmac.compare_digest(proof, wanted) for proof in proofs):
                 break
@@ -360,8 +342,6 @@ class Handshake:
                 "relayed. If you use a tunnel or port forwarding, make it available under the host name and port that "
                 "cluster.ini gives for the daemon"
             )
-        self.rejects_old_hello = bool(self._flags & _REJECTS_OLD)
-        self.is_tls_everywhere = bool(self._flags & _TLS_EVERYWHERE)
         self.is_tls_required = bool(self._flags & _REQUIRES_TLS) and not self.is_encrypted
         self._finish()
         if not self.identity.is_node:
@@ -386,7 +366,6 @@ class Handshake:
 
     def _finish(self) -> None:
         if self._refusal:
-            self.may_know_other_hello = self._role is Role.INITIATOR and self._own.magic == OLD_HELLO_MAGIC
             raise self._refusal
         self.is_done = True
 

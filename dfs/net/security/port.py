@@ -1,7 +1,7 @@
 """The security rules and connection limits of one listening port, shared by the blocking and the asyncio server.
 
-A connection that was valid at its handshake can become invalid: its secret is dropped, or it is in plaintext when the
-upgrade that enables `encrypt = yes` is finished. Each server therefore calls `newly_invalid` periodically.
+A connection that was valid at its handshake becomes invalid when its secret is dropped. Each server therefore calls
+`newly_invalid` periodically.
 
 At a connection limit, the connection that has been idle longest is evicted. The server sends `EVICTED` on it and
 executes no further request from it, so a client whose request crossed the eviction can simply resend it.
@@ -20,6 +20,7 @@ from dfs.net.messages import ErrorReply
 from dfs.net.messages.transport import TransportStatus
 from dfs.net.security.auth import ClusterKey
 from dfs.net.security.caller import Caller, KeyGate
+from dfs.net.security.keyring import KeySet
 from dfs.runtime.log import get_logger
 
 REVIEW_S: Final = 0.5  # the interval between checks of the secret file and the open connections
@@ -88,16 +89,16 @@ class Port[ConnectionT: Hashable]:
         self._is_loopback = _is_loopback(address)
         self._lock = threading.RLock()
         self._entries: dict[ConnectionT, _Entry] = {}
-        self._reviewed: object = None  # the rules that all of `_entries` are known to satisfy
+        self._reviewed: KeySet | None = None  # the secrets that all of `_entries` are known to satisfy
 
     def enter(
         self, connection: ConnectionT, peer: Peer, abort: Callable[[], None], eviction: Eviction = NEVER_IDLE
     ) -> None:
         """Register a connection and the function that aborts it, or raise the reason for refusing it."""
-        if not peer.identity.is_node and self._key.hellos.accepts_plaintext and not self._is_loopback:
+        if not peer.identity.is_node and not self._key.hellos.encrypt and not self._is_loopback:
             raise AuthenticationFailed(
                 "this node refuses access keys because it accepts plaintext connections from the network; the "
-                "administrator must set encrypt = yes on all nodes and finish any upgrade"
+                "administrator must set encrypt = yes on all nodes"
             )
         with self._lock:
             if not peer.identity.is_node:
@@ -108,7 +109,7 @@ class Port[ConnectionT: Hashable]:
                     f"the server has {self._connections_max} connections in use, its limit; try again later"
                 )
             self._entries[connection] = _Entry(peer, abort, eviction)
-            if self._problem(peer):  # the rules changed during the handshake
+            if self._problem(peer):  # the secrets changed during the handshake
                 self._reviewed = None
 
     def _enter_gate(self, connection: ConnectionT, peer: Peer, abort: Callable[[], None]) -> None:
@@ -159,11 +160,11 @@ class Port[ConnectionT: Hashable]:
 
     def newly_invalid(self) -> list[ConnectionT]:
         """Reload the secret file, and return the connections that must be closed. Each is returned only once."""
-        rules = self._key.ring.refresh(), self._key.hellos.accepts_plaintext
+        keys = self._key.ring.refresh()
         with self._lock:
-            if rules == self._reviewed:
+            if keys is self._reviewed:
                 return []
-            self._reviewed = rules
+            self._reviewed = keys
             found = {one: entry.peer for one, entry in self._entries.items() if self._problem(entry.peer)}
             for connection in found:
                 del self._entries[connection]
@@ -175,7 +176,7 @@ class Port[ConnectionT: Hashable]:
         keys, number = self._key.ring.keys, peer.identity.secret_number
         if number not in (keys.for_nodes if peer.identity.is_node else keys.for_access_keys):
             return f"secret number {number} was dropped"
-        return "" if peer.is_private or self._key.hellos.accepts_plaintext else "plaintext is no longer accepted"
+        return ""
 
     def status(self) -> TransportStatus:
         with self._lock:
@@ -183,13 +184,12 @@ class Port[ConnectionT: Hashable]:
         keys = self._key.ring.refresh()
         return TransportStatus(
             encrypt=self._key.hellos.encrypt,
-            accepts_plaintext=self._key.hellos.accepts_plaintext,
+            accepts_plaintext=not self._key.hellos.encrypt,
             secrets=tuple((number, derived.fingerprint) for number, derived in keys.for_nodes.items()),
             plaintext_count=len(plaintext),
             plaintext_peers=tuple(plaintext[:PEERS_SHOWN_MAX]),
             key_secrets=tuple(sorted(keys.for_access_keys.keys() - keys.for_nodes.keys())),
             secrets_age_s=max(0.0, time.time() - self._key.ring.changed_s),
-            known_level=self._key.hellos.known_level(),
         )
 
 

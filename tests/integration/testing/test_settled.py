@@ -6,21 +6,18 @@ from pathlib import Path
 
 import pytest
 
-from dfs.rules.feature_level import LEVEL
-from dfs.testing.cluster import WAIT_S, ClusterUnderTest
+from dfs.testing.cluster import ClusterUnderTest
 
 pytestmark = pytest.mark.long
 
 
-def test_settled_cluster_knows_its_level_and_has_repaired_a_loss(tmp_path: Path) -> None:
+def test_settled_cluster_has_repaired_a_loss(tmp_path: Path) -> None:
     settings = {"replication": "2", "dead_after": "3 s", "repair_after": "3 s"}
     with (
         ClusterUnderTest(tmp_path, masters=1, chunk_servers=3, settings=settings) as cluster,
         cluster.client() as client,
     ):
         cluster.wait_settled()
-        nodes = {name: node.address for name, node in cluster.config.nodes.items()}
-        assert {reply.known_level for reply in client.inspection.transport(nodes, WAIT_S).values()} == {LEVEL}
         client.put(os.urandom(200_000), "/file")
         lost, *others = sorted(("c1", "c2", "c3"), key=lambda name: not cluster.replicas(name))
         cluster.kill(lost)

@@ -33,7 +33,7 @@ from dfs.net.frames import FrameParser, encode_frame
 from dfs.net.messages import CommitFile, Heartbeat, MakeDirectory, Rename, ReplicateRecords, Stat, Touch, decode, encode
 from dfs.net.parts import AppenderState, CallId, NewChunk, NewExtent, RecordGroup
 from dfs.net.security.auth import ClusterKey
-from dfs.net.security.handshake import Handshake, Role
+from dfs.net.security.handshake import OLD_HELLO_MAGIC, OLD_HELLO_SIZE, Handshake, Role
 from dfs.raft.storage.records import Kind, Replay, encode_head, encode_record, parse_head
 from dfs.raft.wire import Ping, RequestVote, decode_body, encode_raft, join_bodies
 from dfs.rules.checksum import block_checksums, block_count, crc32c
@@ -74,11 +74,10 @@ def _hello(data: bytes) -> None:
     raise AssertionError("a peer without the secret was accepted")
 
 
-def _hello_sample(*, is_old: bool) -> bytes:
-    """Return a hello with a nonce that differs from the acceptor's."""
-    return Handshake(
-        Role.INITIATOR, KEY.handshake_key, KEY.cluster, b"n" * 32, endpoints=("", ""), is_old=is_old
-    ).start()
+def _hello_samples() -> tuple[bytes, bytes]:
+    """Return a hello with a nonce that differs from the acceptor's, and the same in the format of release 0.1.0."""
+    hello = Handshake(Role.INITIATOR, KEY.handshake_key, KEY.cluster, b"n" * 32, endpoints=("", "")).start()
+    return hello, OLD_HELLO_MAGIC + hello[len(OLD_HELLO_MAGIC) : OLD_HELLO_SIZE]
 
 
 def _raft(data: bytes) -> None:
@@ -275,7 +274,7 @@ def _tail_sample() -> bytes:
 TARGETS: dict[str, Target] = {
     "frames": Target(_frames, (encode_frame(Stat.type_code, encode(Stat("/a")), request_id=7, timeout_ms=5),)),
     "messages": Target(_messages, _messages_samples()),
-    "hello": Target(_hello, (_hello_sample(is_old=False), _hello_sample(is_old=True))),
+    "hello": Target(_hello, _hello_samples()),
     "raft": Target(_raft, (join_bodies([encode_raft(RequestVote(1, 2, 1, False)), encode_raft(Ping(1))]),)),
     "journal": Target(_journal, (bytes(range(96)),)),
     "segment": Target(_segment, (encode_head(1, 0, 7, "m1") + encode_record(Kind.VOTE, 3, 0, b"m2", salt=7),)),

@@ -6,7 +6,6 @@ from pathlib import Path
 from dfs.errors import AuthenticationFailed, DfsError
 from dfs.net.security.auth import ClusterKey
 from dfs.net.security.handshake import Handshake, admission
-from dfs.net.security.hello_formats import HelloKind
 from dfs.net.security.secret_file import Secret, SecretState, format_secrets, parse_secrets
 from dfs.net.security.tls import TlsFailed, TlsSession, server_identity
 from dfs.raft.link import LinkSession
@@ -57,7 +56,7 @@ def key_hello(data: bytes) -> None:
 
 def key_admission(data: bytes) -> None:
     """Feed the last handshake message to an access key that has verified the acceptor."""
-    initiator, acceptor = USER.initiator(BINDING, HelloKind.TLS), NODE.acceptor(BINDING, is_encrypted=True)
+    initiator, acceptor = USER.initiator(BINDING, is_encrypted=True), NODE.acceptor(BINDING, is_encrypted=True)
     _feed(initiator, _feed(acceptor, initiator.start()))
     with contextlib.suppress(DfsError):
         _feed(initiator, data)
@@ -90,7 +89,7 @@ _SECRETS = [Secret(number, bytes([number]) * 32, state) for number, state in enu
 TLS_TARGETS: dict[str, Target] = {
     "tls_handshake": Target(tls_handshake, (_CLIENT_HELLO, TlsSession(server_identity()).negotiate(_CLIENT_HELLO))),
     "tls_records": Target(tls_records, (b"\x17\x03\x03\x00\x20" + bytes(32),)),
-    "key_hello": Target(key_hello, tuple(key.initiator(BINDING, HelloKind.TLS).start() for key in (NODE, USER))),
+    "key_hello": Target(key_hello, tuple(key.initiator(BINDING, is_encrypted=True).start() for key in (NODE, USER))),
     "key_admission": Target(key_admission, (admission(None), admission(AuthenticationFailed("it was revoked")))),
     "raft_hello": Target(raft_hello, _raft_samples()),
     "numbered_secrets": Target(numbered_secrets, (format_secrets(_SECRETS),)),

@@ -18,8 +18,8 @@ TOKEN_TTL_MS = 60_000
 DAY_S = 86400.0
 
 
-def heartbeat_reply(clock_ms: int, level: int = 1) -> HeartbeatReply:
-    return HeartbeatReply(must_register=False, must_report=False, level=level, clock_ms=clock_ms)
+def heartbeat_reply(clock_ms: int) -> HeartbeatReply:
+    return HeartbeatReply(must_register=False, must_report=False, clock_ms=clock_ms)
 
 
 class Server:
@@ -58,10 +58,8 @@ def test_tokens_expire_by_cluster_time(off_s: float) -> None:
 
 def test_local_time_is_used_until_a_leader_reports_the_time() -> None:
     server = Server(0)
-    for _ in range(2):
-        assert not server.is_expired(NOW_MS + TOKEN_TTL_MS)
-        assert server.is_expired(NOW_MS)
-        server.update(0)  # an older leader does not send the time
+    assert not server.is_expired(NOW_MS + TOKEN_TTL_MS)
+    assert server.is_expired(NOW_MS)
 
 
 def test_time_in_a_reply_delayed_by_suspend_is_ignored() -> None:

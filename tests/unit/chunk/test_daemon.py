@@ -31,6 +31,7 @@ from dfs.net.blocking.local import LocalChannel
 from dfs.net.messages import Ping, Pong
 from dfs.net.security.auth import ClusterKey, make_secret
 from dfs.net.sockets import LateAddresses
+from dfs.rules.feature_level import LEVEL
 from dfs.rules.ids import ServerId
 from dfs.runtime.clock import Deadline
 from dfs.system.boot import boot_id
@@ -179,7 +180,7 @@ def test_long_start_is_logged_and_reported_until_the_server_registers(
             seen.append(received.message)
             reply: m.Message = m.ErrorReply.of(Unsupported("unknown message"))
             if isinstance(received.message, m.Heartbeat):
-                reply = m.HeartbeatReply(must_register=not of(m.RegisterServer), must_report=False)
+                reply = m.HeartbeatReply(must_register=not of(m.RegisterServer), must_report=False, level=LEVEL)
             elif isinstance(received.message, m.RegisterServer):
                 reply = m.RegisterServerReply("test")
             channel.send(reply, Deadline.after(60), request_id=received.request_id)

@@ -38,7 +38,7 @@ from dfs.net.messages import (
 from dfs.net.parts import CopyReplica, DeleteReplica, ScrubStatus
 from dfs.net.security.auth import ClusterKey
 from dfs.rules.checksum import crc32c
-from dfs.rules.feature_level import LEVEL
+from dfs.rules.feature_level import LEVEL, LEVEL_PREVIOUS
 from dfs.rules.ids import ChunkHandle, ServerId, new_chunk_handle
 from dfs.runtime.clock import SYSTEM_CLOCK, Clock, Deadline
 from dfs.runtime.log import unexpected
@@ -51,7 +51,6 @@ SERVER = ServerId(bytes(range(16)))
 CARD = ServerRegistration("c1", "127.0.0.1:7421", "r1", b"incarnation 1", "boot 1")
 INTERVAL_S = 1.0
 SCRUB = ScrubStatus(verified_count=1, verified_size=2, corrupt_count=3, lap_progress=0.5, last_lap_ms=4)
-ALIVE = HeartbeatReply(must_register=False, must_report=False)
 
 
 class Master:
@@ -66,7 +65,8 @@ class Master:
         self.orders: list[DeleteReplica] = []
         self.copies: list[CopyReplica] = []
         self.copy_rate_max = 0
-        self.clock_ms = 0  # like an older leader, which does not send the time
+        self.clock_ms = SYSTEM_CLOCK.wall_ms()
+        self.level = LEVEL
         self.refuse: Callable[[Message], DfsError | None] = lambda _message: None
         self.connections = 0
         self._stop = threading.Event()
@@ -105,7 +105,7 @@ class Master:
                 return RegisterServerReply("test")
             case Heartbeat():
                 if message.incarnation not in self.registered:
-                    return HeartbeatReply(must_register=True, must_report=False)
+                    return HeartbeatReply(must_register=True, must_report=False, level=self.level)
                 orders, self.orders = tuple(self.orders), []
                 copies, self.copies = tuple(self.copies), []
                 return HeartbeatReply(
@@ -114,7 +114,7 @@ class Master:
                     orders=orders,
                     copies=copies,
                     copy_rate_max=self.copy_rate_max,
-                    level=7,
+                    level=self.level,
                     clock_ms=self.clock_ms,
                 )
             case ChunkReport():
@@ -199,7 +199,7 @@ class EpochClock:
         return time.monotonic()
 
 
-def test_heartbeat_exchanges_clocks_and_the_feature_level(store: MemoryStore) -> None:
+def test_heartbeat_exchanges_clocks(store: MemoryStore) -> None:
     cluster = ClusterFacts(EpochClock())
     with (
         masters(1) as (master,),
@@ -207,10 +207,27 @@ def test_heartbeat_exchanges_clocks_and_the_feature_level(store: MemoryStore) ->
     ):
         heartbeats.beat()
         assert {beat.clock_ms for beat in heartbeats_of(master.take())} == {5}
-        assert (cluster.now_ms(), cluster.level) == (5, 7), "this leader does not send the time"
         master.clock_ms = 10**12
         heartbeats.beat()
-        assert cluster.now_ms() >= 10**12
+        assert 10**12 <= cluster.now_ms() < 10**12 + 3_600_000
+
+
+@pytest.mark.parametrize("is_registered", [False, True])
+def test_masters_below_the_previous_level_are_refused_until_they_are_upgraded(
+    store: MemoryStore, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, is_registered: bool
+) -> None:
+    with masters(1) as (master,), make_heartbeats(store, master.address) as (heartbeats, orders):
+        if is_registered:
+            master.registered.add(CARD.incarnation)
+        master.level, master.orders = LEVEL_PREVIOUS - 1, [DeleteReplica(ChunkHandle(bytes(16)))]
+        monkeypatch.setattr(orders, "add", lambda *_: pytest.fail("an order was followed"))
+        heartbeats.beat()
+        assert [type(message) for message in master.take()] == [Heartbeat]
+        assert "registration_refused" in caplog.messages
+        assert "refuses" in heartbeats.readiness_problem(60.0)
+        master.level, master.orders = LEVEL_PREVIOUS, []
+        heartbeats.beat()
+        assert ChunkReport in map(type, master.take())
 
 
 def kinds(requests_seen: list[Message]) -> list[str]:

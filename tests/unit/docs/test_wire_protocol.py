@@ -61,22 +61,19 @@ def framed(value: Message) -> bytes:
 
 
 def handshake_bytes() -> dict[str, bytes]:
-    """Return the messages of both handshakes. The old one must stay identical to that of feature level 1."""
-    said: dict[str, bytes] = {}
-    for name, is_old in (("handshake", True), ("handshake-with-place", False)):
-        secrets = KEY.handshake_key, KEY.cluster
-        endpoints = "127.0.0.1 7400", "m1:7400"
-        first = Handshake(Role.INITIATOR, *secrets, bytes([1]) * NONCE_SIZE, endpoints=endpoints, is_old=is_old)
-        second = Handshake(Role.ACCEPTOR, *secrets, bytes([2]) * NONCE_SIZE, endpoints=endpoints)
-        words = [first.start()]
-        for side in (second, first):
-            heard, word = words[-1], b""
-            while heard:
-                piece, heard = heard[: side.needed], heard[side.needed :]
-                word += side.receive(piece)
-            words.append(word)
-        said.update({f"{name}-{step}": word for step, word in enumerate(words, 1)})
-    return said
+    """Return the three messages of a handshake."""
+    secrets = KEY.handshake_key, KEY.cluster
+    endpoints = "127.0.0.1 7400", "m1:7400"
+    first = Handshake(Role.INITIATOR, *secrets, bytes([1]) * NONCE_SIZE, endpoints=endpoints, level=8)
+    second = Handshake(Role.ACCEPTOR, *secrets, bytes([2]) * NONCE_SIZE, endpoints=endpoints, level=8)
+    words = [first.start()]
+    for side in (second, first):
+        heard, word = words[-1], b""
+        while heard:
+            piece, heard = heard[: side.needed], heard[side.needed :]
+            word += side.receive(piece)
+        words.append(word)
+    return {f"handshake-{step}": word for step, word in enumerate(words, 1)}
 
 
 def golden_now() -> dict[str, str]:

@@ -1,6 +1,4 @@
-"""Tests for the handshake state machine: authentication, version negotiation and endpoint binding."""
-
-import itertools
+"""Tests for the handshake state machine: authentication, feature levels and endpoint binding."""
 
 import pytest
 from hypothesis import given
@@ -11,11 +9,13 @@ from dfs.net.security.handshake import (
     ANSWER_SIZE,
     HELLO_SIZE,
     NONCE_SIZE,
+    OLD_HELLO_MAGIC,
     OLD_HELLO_SIZE,
     PROOF_SIZE,
     Handshake,
     Role,
 )
+from dfs.rules.feature_level import LEVEL, LEVEL_PREVIOUS
 
 KEY = b"k" * 32
 OTHER_KEY = b"o" * 32
@@ -27,26 +27,22 @@ def initiator(
     key: bytes = KEY,
     cluster: str = "demo",
     nonce: int = 1,
-    versions: tuple[int, int] = (1, 1),
+    level: int = LEVEL,
     endpoints: tuple[str, str] = M1,
-    is_old: bool = False,
 ) -> Handshake:
     nonces = bytes([nonce]) * NONCE_SIZE
-    return Handshake(Role.INITIATOR, key, cluster, nonces, endpoints=endpoints, versions=versions, is_old=is_old)
+    return Handshake(Role.INITIATOR, key, cluster, nonces, endpoints=endpoints, level=level)
 
 
 def acceptor(
     key: bytes = KEY,
     cluster: str = "demo",
     nonce: int = 2,
-    versions: tuple[int, int] = (1, 1),
+    level: int = LEVEL,
     endpoints: tuple[str, str] = M1,
-    accepts_old: bool = True,
 ) -> Handshake:
     nonces = bytes([nonce]) * NONCE_SIZE
-    return Handshake(
-        Role.ACCEPTOR, key, cluster, nonces, endpoints=endpoints, versions=versions, accepts_old=accepts_old
-    )
+    return Handshake(Role.ACCEPTOR, key, cluster, nonces, endpoints=endpoints, level=level)
 
 
 def feed(side: Handshake, data: bytes) -> bytes:
@@ -68,7 +64,7 @@ def test_both_sides_with_the_same_secret_finish() -> None:
     assert (first.is_done, second.is_done) == (False, False)
     run_handshake(first, second)
     assert (first.is_done, second.is_done) == (True, True)
-    assert first.version == second.version == 1
+    assert first.peer_level == second.peer_level == LEVEL
 
 
 def test_initiator_with_a_wrong_secret_fails_before_sending_a_proof() -> None:
@@ -157,11 +153,9 @@ def test_recorded_acceptor_cannot_be_replayed() -> None:
         feed(initiator(nonce=4), reply)
 
 
-@given(step=st.integers(0, 2), position=st.integers(0, ANSWER_SIZE * 8 - 1), is_old=st.booleans())
-def test_a_flipped_bit_anywhere_changes_nothing_or_makes_the_handshake_fail(
-    step: int, position: int, is_old: bool
-) -> None:
-    first, second = initiator(is_old=is_old), acceptor()
+@given(step=st.integers(0, 2), position=st.integers(0, ANSWER_SIZE * 8 - 1))
+def test_a_flipped_bit_anywhere_changes_nothing_or_makes_the_handshake_fail(step: int, position: int) -> None:
+    first, second = initiator(), acceptor()
 
     def flipped(data: bytes, at_step: int) -> bytes:
         if step != at_step:
@@ -178,30 +172,31 @@ def test_a_flipped_bit_anywhere_changes_nothing_or_makes_the_handshake_fail(
         assert position // 8 >= HELLO_SIZE
 
 
-@given(data=st.binary(min_size=ANSWER_SIZE, max_size=ANSWER_SIZE), is_old=st.booleans())
-def test_random_bytes_are_rejected(data: bytes, is_old: bool) -> None:
+@given(data=st.binary(min_size=ANSWER_SIZE, max_size=ANSWER_SIZE))
+def test_random_bytes_are_rejected(data: bytes) -> None:
     with pytest.raises((ProtocolError, AuthenticationFailed)):
-        feed(initiator(is_old=is_old), data)
+        feed(initiator(), data)
     with pytest.raises((ProtocolError, AuthenticationFailed)):
         acceptor().receive(data[:OLD_HELLO_SIZE])
 
 
-def test_newest_common_version_is_chosen() -> None:
-    first, second = initiator(versions=(1, 3)), acceptor(versions=(2, 5))
-    run_handshake(first, second)
-    assert (first.version, second.version) == (3, 3)
+def test_a_peer_that_announces_no_level_is_taken_for_release_0_7() -> None:
+    for first, second in (initiator(level=1), acceptor()), (initiator(), acceptor(level=1)):
+        run_handshake(first, second)
+        assert {first.peer_level, second.peer_level} == {7, LEVEL}
 
 
-@pytest.mark.parametrize(("own", "peers"), [((1, 1), (2, 3)), ((4, 5), (2, 3))])
-def test_version_mismatch_is_reported_on_both_sides(own: tuple[int, int], peers: tuple[int, int]) -> None:
-    first, second = initiator(versions=own), acceptor(versions=peers)
-    with pytest.raises(VersionMismatch, match=f"{peers[0]} to {peers[1]}.*{own[0]} to {own[1]}.*upgrade"):
+def test_an_initiator_below_the_previous_level_is_refused_with_advice_on_both_sides() -> None:
+    first, second = initiator(level=LEVEL_PREVIOUS - 1), acceptor()
+    with pytest.raises(VersionMismatch, match=f"needs feature level {LEVEL_PREVIOUS}.*upgrade dfs on this machine"):
         feed(first, feed(second, first.start()))
-    assert isinstance(second.end_of_stream("host:1"), VersionMismatch)
+    assert "upgrade dfs on the peer" in str(second.end_of_stream("host:1"))
+    with pytest.raises(VersionMismatch):  # even if it ignores the refusal
+        second.receive(first._proof(first._own_transcript, b"at m1:7400"))
 
 
 def test_wrong_secret_takes_precedence_over_a_version_mismatch() -> None:
-    first, second = initiator(OTHER_KEY, versions=(1, 1)), acceptor(versions=(2, 2))
+    first, second = initiator(OTHER_KEY, level=LEVEL_PREVIOUS - 1), acceptor()
     with pytest.raises(AuthenticationFailed):
         feed(first, feed(second, first.start()))
 
@@ -252,7 +247,6 @@ def test_relayed_handshake_is_rejected() -> None:
         feed(first, feed(second, first.start()))
     assert caught.value.retry is Retry.OTHER  # like a stopped daemon, so the client tries another node
     assert (first.is_done, second.is_done) == (False, False)
-    assert not first.may_know_other_hello
     assert "dialled an address that is not this node's" in str(second.end_of_stream("10.0.0.9:1"))
 
 
@@ -274,54 +268,13 @@ def test_unbound_proof_alone_is_rejected() -> None:
         feed(first, reply[:HELLO_SIZE] + nowhere * 3)
 
 
-# --- the old hello during a rolling upgrade
-
-
-def test_old_initiator_is_served_until_the_upgrade_is_finished() -> None:
-    first, second = initiator(is_old=True), acceptor()
-    assert len(first.start()) == OLD_HELLO_SIZE
-    run_handshake(first, second)
-    assert (first.is_done, second.is_done, first.rejects_old_hello) == (True, True, False)
-
-
-def test_old_initiator_gets_a_version_mismatch_after_the_upgrade() -> None:
-    first, second = initiator(is_old=True), acceptor(accepts_old=False)
-    with pytest.raises(VersionMismatch, match=r"peer supports protocol versions 2 to 2, this node 1 to 1; upgrade"):
-        feed(first, feed(second, first.start()))
-    assert first.may_know_other_hello
-    assert isinstance(second.end_of_stream("10.0.0.9:1"), VersionMismatch)
-
-
-def test_old_initiators_proof_is_rejected_after_the_upgrade() -> None:
-    # It supports the offered version.
-    first, second = initiator(is_old=True, versions=(1, 2)), acceptor(accepts_old=False)
-    with pytest.raises(VersionMismatch):
-        feed(second, feed(first, feed(second, first.start())))
+def test_the_hello_of_the_first_release_is_answered_with_a_mismatch_and_never_admitted() -> None:
+    second = acceptor()
+    reply = feed(second, OLD_HELLO_MAGIC + bytes([1, 1, Role.INITIATOR, 0]) + bytes(NONCE_SIZE))
+    assert (reply[:6], len(reply)) == (OLD_HELLO_MAGIC + bytes([2, 2]), OLD_HELLO_SIZE + PROOF_SIZE)
+    with pytest.raises(VersionMismatch, match="upgrade it"):
+        second.receive(reply[OLD_HELLO_SIZE:])
     assert not second.is_done
-
-
-def test_acceptor_announces_that_it_rejects_the_old_hello() -> None:
-    first, second = initiator(), acceptor(accepts_old=False)
-    run_handshake(first, second)
-    assert first.rejects_old_hello
-
-
-def test_silent_close_suggests_retrying_with_the_other_hello() -> None:
-    unresponsive, answered = initiator(), initiator()
-    unresponsive.end_of_stream("host:1")
-    feed(answered, feed(acceptor(), answered.start()))
-    answered.end_of_stream("host:1")
-    assert (unresponsive.may_know_other_hello, answered.may_know_other_hello) == (True, False)
-
-
-def test_hello_format_cannot_be_changed_in_transit() -> None:
-    """The formats share a prefix apart from the magic number. Converting one to the other must fail."""
-    for is_old in (True, False):
-        first, second = initiator(is_old=is_old), acceptor()
-        other = initiator(is_old=not is_old).start()
-        reply = feed(second, other)
-        with pytest.raises(DfsError):
-            feed(first, reply)
 
 
 # --- unknown secrets and access keys
@@ -344,7 +297,7 @@ def test_acceptor_proves_its_own_key_before_rejecting_an_unknown_one(field: str,
     """A newer peer can then verify which key this node has, and report that to its user."""
     second = acceptor()
     reply = feed(second, changed(initiator().start(), field))
-    assert (reply[7], reply[40:60]) == (0, bytes(20))
+    assert (reply[7], reply[40:56]) == (0, bytes(16))
     assert len(reply) == ANSWER_SIZE
     error = second.end_of_stream("10.0.0.9:1")
     assert isinstance(error, AuthenticationFailed)
@@ -356,12 +309,3 @@ def test_initiator_refuses_an_acceptor_with_a_key_it_does_not_know(field: str) -
     first = initiator()
     with pytest.raises(AuthenticationFailed, match="does not accept secret number 0"):
         feed(first, changed(feed(acceptor(), first.start()), field))
-
-
-def test_old_and_new_hellos_negotiate_the_same_frame_version() -> None:
-    for is_old, accepts_old in itertools.product((True, False), repeat=2):
-        first, second = initiator(is_old=is_old), acceptor(accepts_old=accepts_old)
-        if is_old and not accepts_old:
-            continue
-        run_handshake(first, second)
-        assert first.version == second.version == 1
