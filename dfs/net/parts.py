@@ -12,8 +12,8 @@ import msgspec
 from dfs.rules.ids import ChunkHandle, ServerId, SessionId
 lazy from dfs.rules.protection import Losses, Topology
 
-BUCKET_XATTRS: Final = "trusted.dfs.s3."  # prefix of the attributes that hold the settings of an S3 bucket (level 4)
-CONTENT_XATTRS: Final = "system.dfs.content."  # prefix of the attributes that a change of content removes (level 3)
+BUCKET_XATTRS: Final = "trusted.dfs.s3."  # prefix of the attributes that hold the settings of an S3 bucket
+CONTENT_XATTRS: Final = "system.dfs.content."  # prefix of the attributes that a change of content removes
 DEVICE_XATTR: Final = "system.dfs.device"  # the device number of a special file, as "major:minor"; 0:0 if absent
 MOUNT_XATTR: Final = "user.dfs.mount"  # of a Kubernetes volume, hidden by mounts (dfs.mount.succession)
 PORTABLE_XATTR: Final = "user.dfs.s3"  # S3 metadata as mounts and local copies have it (dfs.client.object_metadata)
@@ -50,8 +50,7 @@ class Kind(enum.IntEnum):
 class FileStatus(Part, frozen=True, array_like=True, gc=False):
     """The result of `stat`. The counts of a directory cover its whole subtree, excluding the directory itself.
 
-    Symbolic links, FIFOs, sockets and devices have the kind FILE, because older clients know no other kinds. `mode`
-    distinguishes them.
+    Symbolic links, FIFOs, sockets and devices have the kind FILE; `mode` distinguishes them.
     """
 
     path: str  # the full path; in a ListDirectoryReply, relative to the listed directory
@@ -59,7 +58,7 @@ class FileStatus(Part, frozen=True, array_like=True, gc=False):
     size: int  # for a directory, the total of all files below it
     stored_size: int  # size times replication, summed in the same way
     mtime_ms: int
-    inode: int  # a file in a snapshot keeps its inode; from feature level 3 on, a restored file gets a new one
+    inode: int  # a file in a snapshot keeps its inode; a restored file gets a new one
     version: int  # a file's revision; increases with each content change
     replication: int  # 0 for a directory
     extent_count: int  # 0 for a directory
@@ -149,7 +148,7 @@ class NewChunk(Part, frozen=True, array_like=True, gc=False):
 
 
 HOLE_NUMBER = -1
-KEPT_NUMBER = -2  # like HOLE_NUMBER, in a `WriteRange` from feature level 3 on: these bytes of the file stay unchanged
+KEPT_NUMBER = -2  # like HOLE_NUMBER, in a `WriteRange`: these bytes of the file stay unchanged
 KEPT_EXTENTS_MAX = 63  # in one `WriteRange`
 
 
@@ -176,13 +175,13 @@ class NewAttributes(Part, frozen=True, array_like=True, gc=False):
     drops_xattrs: bool = False  # remove all extended attributes that are not in `xattrs`
     xattr_flags: int = 0  # as in setxattr(2): 1 is XATTR_CREATE, 2 is XATTR_REPLACE
     creator: tuple[int, int] | None = None  # UID and GID for new entries; existing entries keep their owner
-    mtime_rest_ns: int = 0  # nanoseconds to add to `mtime_us` (see `split_time`); dropped before feature level 3
+    mtime_rest_ns: int = 0  # nanoseconds to add to `mtime_us` (see `split_time`)
     umask: int | None = None  # for new entries and their missing parents; None: 022; dropped before feature level 8
     source_mode: int | None = None  # of the entry that is copied; from feature level 8 on, it overrides `mode`
 
 
 TIME_NOW = -1
-TIME_MS_MIN = -30_610_224_000_000  # the start of the year 1000, the first with four digits; 0 before feature level 4
+TIME_MS_MIN = -30_610_224_000_000  # the start of the year 1000, the first with four digits
 TIME_MS_MAX = 253_402_300_799_999  # the end of the year 9999
 
 
@@ -216,7 +215,7 @@ class FileFailure(Part, frozen=True, array_like=True, gc=False):
     index: int
     code: str
     text: str
-    directory: str = ""  # from feature level 4 on, the directory whose quota was exceeded
+    directory: str = ""  # the directory whose quota was exceeded
 
 
 class LocatedChunk(Part, frozen=True, array_like=True, gc=False):
@@ -426,7 +425,7 @@ class MasterStatus(Part, frozen=True, array_like=True):
     unexpected_count: int = 0  # unexpected exceptions logged since the daemon started
     level: int = 1  # the highest feature level that the daemon supports
     state_level: int = 1  # the feature level of its replicated state
-    clock_ms: int = 0  # its wall-clock time when it replied; 0 from older masters
+    clock_ms: int = 0  # its wall-clock time when it replied
     excluded: str = ""  # why it serves nothing, if its origin or state checksum differs from the other masters'
     disk_capacity: int = 0  # of the disk that holds its data directory; 0 if unknown
     disk_free: int = 0
@@ -541,7 +540,7 @@ class ServerStatus(Part, frozen=True, array_like=True):
     probe_failure: str = ""  # why the leader cannot reach it despite its heartbeats: connection or large_packets
     codec_error: str = ""  # why it cannot encode or decode erasure groups
     surplus_size: int = 0  # of its replicas that have left the chunk map, and await deletion
-    domain: str = ""  # its failure domain (dfs.rules.protection); "" from older masters, which go by its rack
+    domain: str = ""  # its failure domain (dfs.rules.protection)
     machine: str = ""
     start: StartProgress | None = None  # while it loads its disks
     scrub_overdue_s: float = 0.0  # as in ScrubStatus
@@ -664,7 +663,7 @@ class ServerLoad(Part, frozen=True, array_like=True):
     copying: int  # copy orders queued or running on the server
     deleting: int  # delete orders that the leader has queued for it
     scrub: ScrubStatus
-    heartbeat_count: int = -1  # answered since it last registered; -1 from a master of an earlier release
+    heartbeat_count: int = -1  # answered since it last registered
 
 
 class HealingRules(Part, frozen=True, array_like=True):
@@ -712,7 +711,7 @@ class HeldTail(Part, frozen=True, array_like=True):
     length: int
 
 
-SIZE_TOTAL_MAX = 1 << 59  # stored bytes of a file; before LEVEL_FILE_SIZES, also of all files and the trash together
+SIZE_TOTAL_MAX = 1 << 59  # stored bytes of a file
 LOCK_END = 1 << 63  # the `end` of a lock that extends to the end of the file, however large it grows
 
 

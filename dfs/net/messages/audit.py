@@ -1,6 +1,6 @@
 """Requests by which an S3 gateway or a dashboard tells the masters' audit log about its HTTP clients.
 
-Neither is written to the Raft log, so they need no feature level. An older master answers `unsupported`.
+Neither is written to the Raft log, so they need no feature level.
 """
 
 from typing import Final

@@ -7,17 +7,6 @@ to a client, so only a holder of the cluster secret can list, read or change bac
 from typing import Final
 
 from dfs.net.messages.base import Message, message
-from dfs.net.messages.recovery import (  # noqa: F401 - release 0.4 defines them here
-    CheckVersion,
-    GetTime,
-    GetTimeReply,
-    ResetTime,
-    ResetTimeReply,
-    StateSummary,
-    SummarizeState,
-    SummarizeStateReply,
-    VersionCheck,
-)
 from dfs.net.parts import Part, ReplicaReport
 from dfs.rules.ids import ChunkHandle, ServerId
 
@@ -183,7 +172,7 @@ class ListNewerCopies(Message, frozen=True, array_like=True):
 class ListNewerCopiesReply(Message, frozen=True, array_like=True):
     copies: tuple[NewerCopy, ...]
     examined: tuple[BackupFile, ...] = ()  # loaded and compared; newer only if they are in `copies`
-    backups: tuple[NewerBackup, ...] = ()  # those of `copies` that are backups; release 0.4 omits them
+    backups: tuple[NewerBackup, ...] = ()  # those of `copies` that are backups
 
 
 @message(0x0A42)

@@ -36,10 +36,10 @@ class FollowChangesReply(Message, frozen=True, array_like=True):
     last: int
     paths: tuple[str, ...]
     is_gap: bool
-    # From feature level 3 on, the same changes as (directory inode, name, inode). With a directory, that entry was
-    # added or removed. With directory 0 and no name, the content or the attributes of the inode changed. The name
-    # `.snapshot` with inode 0 means that a snapshot of the directory was created or removed. A directory
-    # with no name and inode 0 was delegated to a mount, which may change its entries before they are reported.
+    # The same changes as (directory inode, name, inode). With a directory, that entry was added or removed. With
+    # directory 0 and no name, the content or the attributes of the inode changed. The name `.snapshot` with inode 0
+    # means that a snapshot of the directory was created or removed. A directory with no name and inode 0 was delegated
+    # to a mount, which may change its entries before they are reported.
     inodes: tuple[tuple[int, str, int], ...] = ()
     watch: int = 0  # the ID of the request's watch; 0 if the leader does not have it
 
@@ -66,8 +66,7 @@ class VersionedReply(Message, frozen=True, array_like=True):
     """The reply to a mutation with `wants_versions`, which may be an error, in its encoded form.
 
     `versions` has (inode, ctime before the call, ctime after it) for each directory at which a path of the request
-    starts. The ctime of a directory changes with each of its entries. A retry, or a master of an earlier release,
-    gives the plain reply instead.
+    starts. The ctime of a directory changes with each of its entries. A retry gives the plain reply instead.
     """
 
     code: int

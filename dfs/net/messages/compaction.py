@@ -1,7 +1,6 @@
-"""Requests to the leader's compactor (docs/internals/extents.md). They need feature level 3."""
+"""Requests to the leader's compactor (docs/internals/extents.md)."""
 
 from dfs.net.messages.base import Message, message
-from dfs.net.messages.relocations import TRACED_EXTENTS_MAX, ChunkSpan, TracedExtents, TraceExtents  # noqa: F401 - release 0.4 defines them here
 from dfs.net.parts import Part
 
 
@@ -17,7 +16,7 @@ class SpaceUsage(Part, frozen=True, array_like=True):
 class CompactionStatus(Part, frozen=True, array_like=True):
     """The state of the leader's compactor."""
 
-    state: str = ""  # "idle", "running" or "off"; empty below feature level 3
+    state: str = ""  # "idle", "running" or "off"
     usage: SpaceUsage | None = None  # from the last survey; None before the first
     usage_age_s: float = -1.0
     is_usage_stale: bool = False  # files have changed since the survey

@@ -1,8 +1,8 @@
 """Requests about lock delegations, which let a mount grant the locks of a file without the masters.
 
 `delegate` is a lock holder ID that a mount uses only for its delegations, and renews with `KeepLocks`. It is also the
-fencing token (`CallId.fence`). A revocation makes the ID invalid for good. From feature level 4 on, the delegate can
-still return its other delegations.
+fencing token (`CallId.fence`). A revocation makes the ID invalid for good. The delegate can still return its other
+delegations.
 """
 
 from dfs.net import parts as p

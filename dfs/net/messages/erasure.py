@@ -1,6 +1,6 @@
 """Erasure coding (docs/internals/erasure.md): policies, status, and the leader's requests to chunk servers.
 
-All of them need feature level 4. A code is written as text, such as "4+2". Sizes are in bytes.
+A code is written as text, such as "4+2". Sizes are in bytes.
 """
 
 from dfs.net.messages.base import Message, Mutation, message

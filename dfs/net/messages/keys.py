@@ -1,4 +1,4 @@
-"""Requests to the leader that create, rotate, revoke and look up access keys (feature level 3).
+"""Requests to the leader that create, rotate, revoke and look up access keys.
 
 The masters store no secret of a key. It is derived from the cluster secret and the key's ID and generation
 (dfs.net.security.access_key).
@@ -34,7 +34,7 @@ class KeyRights(enum.IntFlag):
     LIST = 2  # list names
     APPEND = 4  # create entries and append to files, without replacing anything
     WRITE = 8  # change, replace, rename and remove
-    GOVERN = 16  # bypass a retention in governance mode, remove a legal hold, weaken a default retention (level 6)
+    GOVERN = 16  # bypass a retention in governance mode, remove a legal hold, weaken a default retention
 
     @property
     def names(self) -> list[str]:
@@ -126,7 +126,7 @@ class ListKeys(Message, frozen=True, array_like=True):
 class ListKeysReply(Message, frozen=True, array_like=True):
     keys: tuple[KeyRecord, ...]
     has_more: bool
-    now_ms: int = 0  # the time by which the masters expire keys; 0 from older masters
+    now_ms: int = 0  # the time by which the masters expire keys
 
 
 @message(0x0777)

@@ -231,7 +231,7 @@ class PullAction(enum.IntEnum):
 
     DIRECTORY = 1  # create a directory, also in place of a file, or set the attributes of the existing one
     FILE = 2  # create or replace a file of any type; other hard links keep the old file
-    LINK = 3  # create or replace a hard link to `source`; from feature level 7, `attributes` has its own stamps
+    LINK = 3  # create or replace a hard link to `source`; `attributes` has its own stamps
     REMOVE = 4
     SET_ASIDE = 5  # move the directory that `donor` is a snapshot of here, if it is still in the mirror
     PLACE = 6  # move the directory `source` here, if it exists; an entry that was here moves to `source`

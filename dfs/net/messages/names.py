@@ -1,8 +1,8 @@
 """Client requests to masters: the namespace, file content, batched small files, quotas, snapshots and uploads.
 
 A `Mutation` is appended to the Raft log; other requests do not modify files. A snapshot is read with the ordinary
-requests, by paths below `DIRECTORY/.snapshot/NAME`. From feature level 3 on, every path except those of LocateFiles and
-Undelete may be an inode path (`dfs.paths.at_inode`).
+requests, by paths below `DIRECTORY/.snapshot/NAME`. Every path except those of LocateFiles and Undelete may be an inode
+path (`dfs.paths.at_inode`).
 
 Sizes and offsets are in bytes. Timestamps count from the Unix epoch.
 """
@@ -38,8 +38,8 @@ class GetMasterStatus(Message, frozen=True, array_like=True):
 class GetMasterStatusReply(Message, frozen=True, array_like=True):
     master: p.MasterStatus
     cluster: str
-    masters: MemberList | None = None  # as far as this master knows; None from older masters
-    identity: int | None = None  # differs between clusters and survives a restore; 0 below level 4, None if older
+    masters: MemberList | None = None  # as far as this master knows
+    identity: int | None = None  # differs between clusters and survives a restore
 
 
 @message(0x0102)
@@ -220,16 +220,16 @@ class ListDirectoryReply(Message, frozen=True, array_like=True):
 class Locate(Message, frozen=True, array_like=True):
     """Return the extents and replica locations of a file, for a byte range or from an extent index.
 
-    From feature level 3 on, an `offset` of 0 or more selects the extents that overlap [`offset`, +`length`), and
-    further ones up to `count` in all. Otherwise the reply starts at extent number `first_extent`. If `version` is not
-    0, the call fails with `Conflict` unless the file has that version.
+    An `offset` of 0 or more selects the extents that overlap [`offset`, +`length`), and further ones up to `count` in
+    all. Otherwise the reply starts at extent number `first_extent`. If `version` is not 0, the call fails with
+    `Conflict` unless the file has that version.
     """
 
     path: str
     first_extent: int = 0
     version: int = 0
     stale_ms: int = 0  # as in Stat
-    takes_inline: bool = False  # the client accepts inline data; otherwise the leader first moves it to chunk servers
+    takes_inline: bool = False  # the client accepts inline data; otherwise such a file fails with `Unsupported`
     knows_holes: bool = False  # the client supports holes; otherwise a file with holes fails with `Unsupported`
     offset: int = -1
     length: int = 0
@@ -350,12 +350,12 @@ class DeleteReply(Message, frozen=True, array_like=True):
 class Rename(Mutation, frozen=True, array_like=True):
     """Rename `source` to the full path `target` atomically. Reply: StatReply.
 
-    With `overwrite`, a file replaces a file at `target`, and a directory replaces an empty directory (from feature
-    level 2 on). A replaced file does not go to the trash. A directory cannot be moved into itself. Renaming a file to
-    its own path, or to another of its hard links, has no effect.
+    With `overwrite`, a file replaces a file at `target`, and a directory replaces an empty directory. A replaced file
+    does not go to the trash. A directory cannot be moved into itself. Renaming a file to its own path, or to another of
+    its hard links, has no effect.
 
-    With `whiteout` (feature level 4), a whiteout replaces `source` in the same step, as with RENAME_WHITEOUT: a
-    character device without a device number, which hides the name in the lower layers of overlayfs.
+    With `whiteout`, a whiteout replaces `source` in the same step, as with RENAME_WHITEOUT: a character device without
+    a device number, which hides the name in the lower layers of overlayfs.
     """
 
     source: str
@@ -378,19 +378,19 @@ class Copy(Mutation, frozen=True, array_like=True):
     target: str
     recursive: bool = False
     overwrite: bool = False
-    preserve: bool = False  # requires feature level 6
+    preserve: bool = False
 
 
 @message(0x0206)
 class CommitFile(Mutation, frozen=True, array_like=True):
     """Create a file with these extents, or with `overwrite` replace one, atomically. Reply: StatReply.
 
-    With `version`, the file is updated in place for all its hard links. Without it, or with `root_depth` from feature
-    level 4 on, only `path` is replaced.
+    With `version`, the file is updated in place for all its hard links. Without it, or with `root_depth`, only `path`
+    is replaced.
 
     With `emptied_version`, only the bytes of that version are removed. Bytes that were written since stay where the
     extents have no data, and bytes that were appended follow. If the masters cannot tell these apart, the error is
-    `Conflict` with the detail `too_late`, or `Unsupported` if the file was changed before feature level 5.
+    `Conflict` with the detail `too_late`.
     """
 
     path: str
@@ -404,8 +404,8 @@ class CommitFile(Mutation, frozen=True, array_like=True):
     version: int = 0  # if not 0, replace the file only if it exists with this version (else `Conflict`)
     root_depth: int | None = None  # confines the request to an object tree (dfs.net.messages.objects)
     accepts_later: bool = False  # as in `WriteRange`
-    emptied_version: int = 0  # requires `version` and feature level 5
-    lock: VersionLock | None = None  # of the new version; without a mode, the default retention applies (level 6)
+    emptied_version: int = 0  # requires `version`
+    lock: VersionLock | None = None  # of the new version; without a mode, the default retention applies
 
 
 @message(0x0207)
@@ -418,8 +418,8 @@ class AppendExtents(Mutation, frozen=True, array_like=True):
     create: bool = False
     attributes: p.NewAttributes | None = None  # used only if the file is created
     inode: int = 0  # if not 0, fail with `Conflict` or `NotFound` unless the path has this inode
-    mtime_ns: int = 0  # the time of the write; 0, or before feature level 3: the time of the commit
-    seen: tuple[int, int] | None = None  # a version and its size; from level 4 on, `Conflict` if a restore lost them
+    mtime_ns: int = 0  # the time of the write; 0: the time of the commit
+    seen: tuple[int, int] | None = None  # a version and its size; `Conflict` if a restore lost them
 
 
 @message(0x0208)
@@ -501,7 +501,7 @@ class CreateFile(Mutation, frozen=True, array_like=True):
     link: bytes = b""  # the target of a symbolic link
 
 
-# --- hard links and files without a name (feature level 3)
+# --- hard links and files without a name
 
 LINKS_MAX: Final = 1000  # names of one file
 
@@ -668,7 +668,7 @@ class Truncate(Mutation, frozen=True, array_like=True):
     path: str
     size: int
     version: int = 0  # if not 0, fail with `Conflict` unless the file has this version
-    mtime_ns: int = 0  # the time of the write; 0, or before feature level 3: the time of the commit
+    mtime_ns: int = 0  # the time of the write; 0: the time of the commit
     accepts_later: bool = False  # as in `WriteRange`
 
 
@@ -698,8 +698,7 @@ class WriteRange(Mutation, frozen=True, array_like=True):
     extents: tuple[p.NewExtent, ...]
     version: int = 0
     is_same_content: bool = False
-    mtime_ns: int = 0  # the time of the write; 0, or before feature level 3: the time of the commit
-    # These two are dropped before feature level 5.
+    mtime_ns: int = 0  # the time of the write; 0: the time of the commit
     filled: tuple[tuple[int, int], ...] = ()  # the offset and length of each range that is only stored again, in order
     accepts_later: bool = False  # also accept a later version than `version`, unless a restore has lost that one
 

@@ -1,8 +1,7 @@
-"""Requests about open files: locks, tracking of renamed files, and leases on unlinked files.
+"""Requests about open files: locks, edits, and leases on unlinked files.
 
 `holder` is an ID that a client generates for itself. While it holds locks, the client renews its lease with
-`KeepLocks`. The lease expires after a minute without renewal, and other clients can then take the locks. Below feature
-level 4 they are released at that time.
+`KeepLocks`. The lease expires after a minute without renewal, and other clients can then take the locks.
 """
 
 from dfs.net import parts as p
@@ -21,8 +20,8 @@ class LockFile(Mutation, frozen=True, array_like=True):
     the client (`holder`) believes it has no locks. Without it, the call fails with `Conflict` if the masters do not
     know the holder, which means that its locks were lost.
 
-    `waits` says whether the owner will wait if the request is refused, and so joins the file's queue; earlier releases
-    do not say. The leader sets `behind` to the request of an earlier waiter, which then counts as a conflicting lock.
+    `waits` says whether the owner will wait if the request is refused, and so joins the file's queue. The leader sets
+    `behind` to the request of an earlier waiter, which then counts as a conflicting lock.
     """
 
     holder: bytes
@@ -80,8 +79,8 @@ class FollowTurnsReply(Message, frozen=True, array_like=True):
 class KeepLocks(Mutation, frozen=True, array_like=True):
     """Renew the lease on all locks of the client `holder`, or with `is_last` release them.
 
-    Reply: Done, or `Conflict` if the client has lost a lock. Its ID is then invalid for good. From feature level 4 on,
-    a call with a `successor` moves the locks that it has not lost to that new ID.
+    Reply: Done, or `Conflict` if the client has lost a lock. Its ID is then invalid for good. A call with a `successor`
+    moves the locks that it has not lost to that new ID.
     """
 
     holder: bytes
@@ -133,7 +132,7 @@ class FindFilesReply(Message, frozen=True, array_like=True):
 
 @message(0x019C)
 class SummarizeEdits(Message, frozen=True, array_like=True):
-    """Ask which bytes of a file have changed since it had `version`. Requires feature level 5. Reply: EditSummary."""
+    """Ask which bytes of a file have changed since it had `version`. Reply: EditSummary."""
 
     path: str
     version: int
@@ -161,11 +160,10 @@ class KeepOpen(Message, frozen=True, array_like=True):
     """Report the inodes that a mount has open, so that they outlive their names. Reply: Done.
 
     A mount sends this before it opens its first file, and then every `KEEP_OPEN_EVERY_MS`, even with no file open. A
-    file without a name is released `HOLDER_LEASE_MS` after the last report of it. `Unsupported` means that the
-    cluster does not accept inode paths yet (`dfs.paths.at_inode`); after one success it always does.
+    file without a name is released `HOLDER_LEASE_MS` after the last report of it.
 
-    From feature level 4 on, a report with an ID of the mount (`holder`) also keeps the listed files that have no name
-    until the next report with that ID, for at most `RETENTION_MS`."""
+    A report with an ID of the mount (`holder`) also keeps the listed files that have no name until the next report with
+    that ID, for at most `RETENTION_MS`."""
 
     inodes: tuple[int, ...] = ()
     holder: bytes = b""

@@ -7,7 +7,7 @@ from dfs.net.parts import Part
 class StateSummary(Part, frozen=True, array_like=True):
     """The facts by which copies of the replicated state are compared. Times are those of the state clock.
 
-    Below feature level 4, `changed_ms` is the time of the last command of any kind, and `change_count` is 0.
+    In data below level 4, `changed_ms` is the time of the last command of any kind, and `change_count` is 0.
     """
 
     incarnation: int  # 0 until a restored state has had a leader
@@ -58,7 +58,7 @@ class SummarizeStateReply(Message, frozen=True, array_like=True):
 
 @message(0x0AC0)
 class CheckVersion(Message, frozen=True, array_like=True):
-    """Ask about a version that the masters have reported earlier. Needs feature level 4. Reply: VersionCheck."""
+    """Ask about a version that the masters have reported earlier. Reply: VersionCheck."""
 
     version: int
 
@@ -72,10 +72,7 @@ class VersionCheck(Message, frozen=True, array_like=True):
 
 @message(0x0A80)
 class ResetTime(Message, frozen=True, array_like=True):
-    """Set the cluster time back to the time of the clocks, if they all agree. With `is_plan`, change nothing.
-
-    Needs feature level 4.
-    """
+    """Set the cluster time back to the time of the clocks, if they all agree. With `is_plan`, change nothing."""
 
     is_plan: bool = False
 
@@ -92,7 +89,7 @@ class ResetTimeReply(Message, frozen=True, array_like=True):
 
 @message(0x0A82)
 class GetTime(Message, frozen=True, array_like=True):
-    """Ask for the time that a file would get if it were changed now. Needs a leader that supports feature level 4."""
+    """Ask for the time that a file would get if it were changed now."""
 
 
 @message(0x0A83)

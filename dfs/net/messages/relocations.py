@@ -8,9 +8,9 @@ ChunkSpan = tuple[bytes, int, int]  # a chunk's handle, an offset in the chunk, 
 
 @message(0x07D0)
 class TraceExtents(Message, frozen=True, array_like=True):
-    """Find the parts of `extents` that compaction has recently copied from the chunks `origins`. Reply: TracedExtents.
+    """Find the parts of `extents` that compaction has recently copied from the chunks `origins`.
 
-    Requires feature level 3.
+    Reply: TracedExtents.
     """
 
     extents: tuple[ChunkSpan, ...]

@@ -71,7 +71,7 @@ class Heartbeat(Message, frozen=True, array_like=True):
     disk_wait_ms: int = 0  # recent latency of a small write and fsync on the slowest working disk
     scrub: p.ScrubStatus = p.ScrubStatus()
     unexpected_count: int = 0  # unexpected exceptions logged since the daemon started
-    clock_ms: int = 0  # the server's wall-clock time; 0 from older servers
+    clock_ms: int = 0  # the server's wall-clock time
     damaged: tuple[ChunkHandle, ...] = ()  # newly damaged replicas; all of them again after a registration
     damaged_removed: tuple[ChunkHandle, ...] = ()  # with `damaged`, at most DAMAGE_CHANGES_MAX
     mark: HistoryMark | None = None  # the last mark that any leader sent to this server
@@ -96,7 +96,7 @@ class HeartbeatReply(Message, frozen=True, array_like=True):
     copies: tuple[p.CopyReplica, ...] = ()  # idempotent; `copying` in later heartbeats acknowledges them
     copy_rate_max: int = 0  # the limit for non-urgent copies in bytes per second; 0 = unlimited
     level: int = 1  # the cluster's feature level; the server writes no newer format to disk
-    clock_ms: int = 0  # the cluster time, against which tokens expire; 0 from older leaders
+    clock_ms: int = 0  # the cluster time, against which tokens expire
     revoked: tuple[tuple[bytes, int], ...] = ()  # recently revoked or rotated access keys: ID, lowest valid generation
     damaged_orders: tuple[DeleteDamaged, ...] = ()
     mark: HistoryMark | None = None  # for the server to store and to present in later heartbeats
@@ -324,7 +324,7 @@ class SurveyFiles(Message, frozen=True, array_like=True):
     limit: int
     with_tokens: bool = False  # include READ tokens, for VerifyReplica
     with_tails: bool = False  # include an open tail as the file's last extent, with length 0
-    takes_inline: bool = False  # as in Locate
+    takes_inline: bool = False  # masters of 0.7.0 first move inline data to chunk servers unless this is set
 
 
 @message(0x0131)

@@ -1,4 +1,4 @@
-"""The space that snapshots hold. The leader answers at any feature level, unless it runs release 0.4 or earlier."""
+"""The space that snapshots hold."""
 
 from dfs.net.messages.base import Message, message
 from dfs.net.parts import Part, SnapshotStatus

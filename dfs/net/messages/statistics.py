@@ -1,4 +1,4 @@
-"""The leader's figures for the dashboard that the cluster status lacks. They need feature level 3."""
+"""The leader's figures for the dashboard that the cluster status lacks."""
 
 from dfs.net.messages.base import Message, message
 from dfs.net.parts import ClientTraffic, Part
@@ -25,4 +25,4 @@ class GetStatisticsReply(Message, frozen=True, array_like=True):
     groups: tuple[ChunkGroup, ...]  # sorted; without inline chunks, which the masters store
     request_count: int  # since this master started, without heartbeats, status requests and long polls
     request_s: float  # the sum of their latencies
-    traffic: ClientTraffic | None = None  # only differences within one term are meaningful; None from older leaders
+    traffic: ClientTraffic | None = None  # only differences within one term are meaningful

@@ -48,7 +48,7 @@ class OpenTailReply(Message, frozen=True, array_like=True):
     servers: tuple[p.ServerInfo, ...]
     record_size_max: int
     inode: int = 0  # the file's inode; the client passes it on a retry, so that the record cannot reach another file
-    serial: int = 0  # `CheckVersion` of this number tells whether the tail is lost; 0 below feature level 4
+    serial: int = 0  # `CheckVersion` of this number tells whether the tail is lost
 
 
 @message(0x0152)

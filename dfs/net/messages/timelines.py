@@ -1,4 +1,4 @@
-"""Requests for what a history records besides file versions (docs/internals/versions.md). They need feature level 7."""
+"""Requests for what a history records besides file versions (docs/internals/versions.md)."""
 
 import enum
 

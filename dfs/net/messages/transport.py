@@ -38,7 +38,7 @@ class Progress(Message, frozen=True, array_like=True):
 
     Socket statistics cannot replace it: `SIOCOUTQ` exists only on Linux, and shows only the hop to a local proxy. A
     timeout that allows for the slowest link would wait minutes for a server that hangs. The client asks for these
-    frames through its request ID, which older nodes simply echo, so they need no negotiation.
+    frames through its request ID.
     """
 
     size: int
@@ -53,7 +53,7 @@ class Relay(Message, frozen=True, array_like=True):
     begins a new handshake with the leader. After an error, the follower closes the connection.
 
     The leader sees the client's own credential and the follower's IP address. The connection counts towards the limits
-    of both masters. Masters of 0.6.0 and earlier reply `unsupported`.
+    of both masters.
     """
 
     address: str

@@ -26,8 +26,8 @@ class CopyStep(Mutation, frozen=True, array_like=True):
     target: str
     inode: int
     after: str = ""
-    preserve: bool = False  # requires feature level 6
-    links: tuple[tuple[str, ...], ...] = ()  # requires feature level 6
+    preserve: bool = False
+    links: tuple[tuple[str, ...], ...] = ()
 
 
 @message(0x0759)
@@ -38,7 +38,7 @@ class SetReplicationStep(Mutation, frozen=True, array_like=True):
     replication: int
     inode: int
     after: str = ""
-    is_raise_only: bool = False  # files with a higher goal keep it; requires feature level 6
+    is_raise_only: bool = False  # files with a higher goal keep it
 
 
 @message(0x075A)
@@ -59,7 +59,6 @@ class RaiseRetainedStep(Mutation, frozen=True, array_like=True):
 
     For a live `path`, these are the snapshots of the directories at and below it, and what was deleted there. A path in
     a snapshot stands for itself. No goal is lowered, or raised above what the cluster can hold. `after` is opaque.
-    Requires feature level 6.
     """
 
     path: str

@@ -1,4 +1,4 @@
-"""Requests for versioned directories, file versions and their locks. They need feature level 6.
+"""Requests for versioned directories, file versions and their locks.
 
 A version is read with the ordinary requests, by its `dfs.net.stamps.version_path`. `root_depth` is as in
 dfs.net.messages.objects. `bypass` overrides a retention in governance mode, and needs the govern right.
@@ -96,7 +96,7 @@ class SetVersioning(Mutation, frozen=True, array_like=True):
     retention: DefaultRetention | None = None
     bypass: bool = False
     inode: int = 0  # a precondition, as in Delete
-    allow_compliance_days: int | None = None  # needs the govern right; unless 0, implies `enables_locks` (level 7)
+    allow_compliance_days: int | None = None  # needs the govern right; unless 0, implies `enables_locks`
 
 
 @message(0x0E01)

@@ -81,7 +81,7 @@ class AcquireDirectory(Mutation, frozen=True, array_like=True):
     path: str
     delegate: bytes
     is_new: bool = False
-    has_working_set: bool = False  # it defers changes only in directories that it has listed; ignored before level 5
+    has_working_set: bool = False  # it defers changes only in directories that it has listed
 
 
 @message(0x07E9)
@@ -109,9 +109,9 @@ class WriteBack(Mutation, frozen=True, array_like=True):
     changes: tuple[DeferredChange, ...]
     chunks: tuple[p.NewChunk, ...]
     replication: int  # of the chunks
-    # For each change, the sessions of the processes that have made it; see setsid(2). Ignored before feature level 5.
+    # For each change, the sessions of the processes that have made it; see setsid(2).
     sessions: tuple[tuple[int, ...], ...] = ()
-    more_extents: tuple[tuple[int, p.NewExtent], ...] = ()  # each continues the data of `changes[i]`; feature level 5
+    more_extents: tuple[tuple[int, p.NewExtent], ...] = ()  # each continues the data of `changes[i]`
 
 
 @message(0x07EB)
