@@ -36,7 +36,6 @@ from dfs.mount.data.layers import NOTHING_NEW, Layers, merged
 from dfs.mount.data.reader import Reader
 from dfs.mount.data.services import Services
 from dfs.mount.handover.state import FileState
-from dfs.mount.legacy.packs import Member, Pack
 from dfs.mount.remote.changes import Changes
 from dfs.mount.remote.client import MountClient
 from dfs.mount.remote.committer import Committed
@@ -117,7 +116,6 @@ class Commit:
         self.losses: tuple[DfsError, ...] = ()  # discarded changes and uncertain appends; reported once per handle
         self._backoff = 1
         self._is_over_quota = False  # that is why the last attempt failed
-        self._member: Member | None = None  # of the pack that commits the frozen ranges
         self.state = State.NORMAL
         self.history = NO_HISTORY
         is_new = node.created_s is not None and not layers.base.size
@@ -142,7 +140,6 @@ class Commit:
             emptied=history.emptied,
             is_cut_refused=history.is_cut_refused,
             mtime_rest_ns=rest_ns,
-            pack=None if self._member is None else (self._member.pack.key, self._member.position),
             is_late=self.state is State.LATE,
             is_guarded=history.is_guarded,
             writers=self.scope.sessions.ids,
@@ -157,11 +154,8 @@ class Commit:
             truncated=history.truncated,
         )
 
-    def resume(self, record: FileState, packs: dict[int, Pack]) -> None:
-        """Continue the commit of the previous daemon. `packs` collects the packs of all recovered files by key."""
-        if record.pack is not None:
-            key, index = record.pack
-            self._member = packs.setdefault(key, Pack(self._client.committer.replay, self._calls, key)).join(index)
+    def resume(self, record: FileState) -> None:
+        """Continue the commit of the previous daemon."""
         self.history = History(
             record.tried_size,
             record.emptied,
@@ -367,9 +361,6 @@ class Commit:
         """Drop all uncommitted changes, with their records and calls. The caller holds the layers' lock."""
         self._calls.forget([self._journal.commit_key])
         self._journal.close()
-        if (member := self._member) is not None:
-            self._member = None
-            member.pack.leave(member.position)
         self.history, self._appends.uncertain = NO_HISTORY, None
         self._layers.clear()
         self._mark_succeeded()
@@ -652,8 +643,6 @@ class Commit:
         """Commit the frozen ranges, if any. The caller holds `lock`."""
         if self.clears_set_ids and self._layers.has_changes:
             self._clear_set_ids()
-        if self._member is not None:
-            self._finish_pack(self._member)
         if self._layers.frozen is not None:
             with self._calls.recording(self._journal.commit_key), changing(self.scope):
                 self._send_frozen(self._layers.frozen, access)
@@ -730,7 +719,7 @@ class Commit:
                 layers.keep_ctime(done.status)
             is_own = not (done.is_superseded or done.is_merged) and self._is_rewrite()
             self._own_revision = done.status.version if is_own else 0
-            layers.frozen, self._member = None, None
+            layers.frozen = None
             self.history = NO_HISTORY if done.status.size else History(empty_revision=done.status.version)
             self._mark_succeeded()
             has_more = layers.dirty.is_dirty or layers.appended.data  # their commit would overwrite the mtime
@@ -776,24 +765,6 @@ class Commit:
         self._reader.file = file
         self._layers.set_base(status)
         self.record_base()
-
-    def _finish_pack(self, member: Member) -> None:
-        """Take the result of an inherited pack. The ranges stay frozen unless it has committed them."""
-        layers = self._layers
-        assert layers.frozen is not None, "a pack commits frozen ranges"
-        try:
-            status = member.pack.status(member.position)
-        except BaseException as error:
-            with layers.lock:
-                self._mark_failed(error)
-            raise
-        if status is None:
-            with layers.lock:
-                self._member = None
-                self._journal.save_state()
-        else:
-            self._end(layers.frozen, Committed(status, is_alone=True), layers.new, 0.0, is_replay=True)
-        member.pack.leave(member.position)
 
     # --- attributes -----------------------------------------------------------------------------------------
 

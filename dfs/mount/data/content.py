@@ -36,8 +36,7 @@ from dfs.mount.data.commit import Commit, Savepoint, State, send_attributes
 from dfs.mount.data.layers import Layers
 from dfs.mount.data.reader import Reader
 from dfs.mount.data.services import Services
-from dfs.mount.handover.state import APPENDED, Orphan, RecoveredFile
-from dfs.mount.legacy.packs import Pack
+from dfs.mount.handover.state import APPENDED, RecoveredFile
 from dfs.mount.remote.client import status_of
 from dfs.mount.remote.fencing import UNKNOWN, Scope, Sessions
 from dfs.mount.remote.lost_revisions import is_distant
@@ -94,13 +93,10 @@ class Content:
                 )
             return self._commit
 
-    def resume(self, found: RecoveredFile, packs: dict[int, Pack]) -> None:
-        """Continue from the state of the previous daemon. Call this before any other method.
-
-        `packs` collects the packs of all recovered files by key.
-        """
+    def resume(self, found: RecoveredFile) -> None:
+        """Continue from the state of the previous daemon. Call this before any other method."""
         state, layers = found.state, self._layers
-        self._prepare_changes().resume(state, packs)
+        self._prepare_changes().resume(state)
         self.resume_writers(state.writers)
         layers.base, layers.new, layers.frozen, layers.dirty = state.status, state.new, found.frozen, found.dirty
         layers.mtime_ns = state.mtime_us * 1000 + state.mtime_rest_ns
@@ -113,9 +109,6 @@ class Content:
         if layers.has_ranges or appended.data:
             layers.mtime_ns = layers.mtime_ns or time.time_ns()  # the time of a write is not always recorded
         layers.journal.resume(found.records)
-        if state.is_deleted and not self.node.copy_inode:
-            self._nodes.set_orphan(self.node, Orphan(state.status, state.located))
-            layers.journal.replace(layers.dirty)  # its appends have become writes
         layers.account()
         self._hide_mtime()
 
@@ -204,9 +197,8 @@ class Content:
     ) -> Revision:
         """Take in a status that was requested at `asked_s`. Return its revision, or `NO_REVISION` if `has_changes`.
 
-        `before` is the base at the time of the request. An even older status means that the file was restored in place,
-        which happens before feature level 3. `is_own` marks the reply to a change by this mount. Raise `Conflict` if
-        the status is of another file.
+        `before` is the base at the time of the request. An even older status means that the masters were restored.
+        `is_own` marks the reply to a change by this mount. Raise `Conflict` if the status is of another file.
         """
         if self._check_status(status, asked_s) and self._commit is not None:
             self._commit.check_conflicts(status)
@@ -683,8 +675,6 @@ class Content:
         if not self.is_new or commit.clears_set_ids or not is_redundant(self._layers.base, new):
             return False
         if new.mode is not None and self._client.delegations.fence():  # the masters check a token only in a mutation
-            return False
-        if not self._client.adapter.has_inodes:  # the commit would fail if another client deleted the file
             return False
         asked_s, status = time.monotonic(), self._client.lookup(self.node.path)
         self.update(status, asked_s)

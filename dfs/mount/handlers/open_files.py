@@ -42,7 +42,6 @@ from dfs.mount.handlers.names import DEVICES, PERMISSIONS, TRACKED_VALID_S, Hand
 from dfs.mount.handover.calls import COMMIT
 from dfs.mount.handover.records import Record
 from dfs.mount.handover.state import HandleNote, HandoverState, RecoveredFile
-from dfs.mount.legacy.packs import Pack
 from dfs.mount.remote.client import MountClient, status_of
 from dfs.mount.remote.drafts import Draft
 from dfs.mount.remote.fencing import Scope, session_of
@@ -187,14 +186,13 @@ class OpenFiles:
     def restore(self, handles: Iterable[tuple[Node, Record, HandleNote]]) -> None:
         """Continue with the handles and the dirty data of the previous daemon."""
         recovered = self._handover.files()
-        packs: dict[int, Pack] = {}
         for node, record, note in handles:
             assert note.status is not None, "a directory handle"
             if note.is_stale:
                 content = Content(self._services, node, note.status, NEVER)
                 content.resume_stale()
             else:
-                content = self._contents.get(node) or self._resume(node, note.status, recovered, packs)
+                content = self._contents.get(node) or self._resume(node, note.status, recovered)
             content.resume_writers(note.writers)
             content.take_in(note.status)
             content.user_count += 1
@@ -206,24 +204,22 @@ class OpenFiles:
             file = self._files[record.key] = OpenFile(content, note.flags, record.slot, Draft())
             file.has_written = file.is_writable  # it may have
         closing = [  # files that were being truncated by path, or closed
-            self._resume(closed, found.state.status, recovered, packs)
+            self._resume(closed, found.state.status, recovered)
             for node_id, found in tuple(recovered.items())
             if (closed := self._nodes.get(node_id)) is not None
         ]
-        running = {content.commit_key for content in self._contents.values()} | packs.keys()
+        running = {content.commit_key for content in self._contents.values()}
         self._handover.calls.forget(key for key in self._handover.calls.keys - running if key & COMMIT)
         for content in closing:
             content.user_count = 1
             self._nodes.hold(content.node)
             self._background.submit(self._put_held, content)
 
-    def _resume(
-        self, node: Node, status: FileStatus, recovered: dict[int, RecoveredFile], packs: dict[int, Pack]
-    ) -> Content:
+    def _resume(self, node: Node, status: FileStatus, recovered: dict[int, RecoveredFile]) -> Content:
         content = self._contents[node] = Content(self._services, node, status, NEVER)
         node.is_open = True
         if (found := recovered.pop(node.id, None)) is not None:
-            content.resume(found, packs)
+            content.resume(found)
         return content
 
     # --- opening --------------------------------------------------------------------------------------------
@@ -516,7 +512,6 @@ class OpenFiles:
         content.close()
         if self._prefetcher is not None:
             self._prefetcher.discard(node)
-        self._client.adapter.release(node)
 
     def _release(self, _header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         with self._lock:  # `_detach` must not record the handle again
