@@ -7,6 +7,10 @@ from dfs.net.parts import CONTENT_XATTRS
 
 IMPLICIT: Final = ("system.dfs.implicit", b"")  # marks a directory that exists only as the parent of its entries
 EMPTIED: Final = ("system.dfs.emptied", b"")  # marks a directory that was kept when its last object was deleted
+USED: Final = (
+    "system.dfs.used",
+    b"",
+)  # marks a directory that has been watched or mounted, and so outlives its objects
 
 
 def is_stored(xattrs: Sequence[tuple[str, bytes]]) -> bool:

@@ -18,6 +18,11 @@ class Inheritance(NamedTuple):
 
     gid: int | None = None  # set if the directory has the setgid bit
     default_acl: bytes | None = None
+    owner: tuple[int, int] | None = None  # UID and GID; set only for an access key without an owner
+
+    def owner_for(self, uid: int, gid: int) -> tuple[int, int]:
+        """Return the UID and GID that take the place of those of a new entry's creator, or of a copy's source."""
+        return (uid, gid) if self.owner is None or self.owner[0] == uid else self.owner
 
     def apply(self, mode: int, gid: int, umask: int) -> tuple[int, int, tuple[tuple[str, bytes], ...]]:
         """Return the mode, group and ACLs of an entry that a caller of the group `gid` creates with `mode`.

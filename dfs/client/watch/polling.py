@@ -13,6 +13,7 @@ from typing import Final
 
 from dfs import errors, paths
 from dfs.client.core import Core
+from dfs.client.core.used_directories import keep_directory
 from dfs.client.rpc.paging import paged
 from dfs.client.watch.schedule import BATCH_MAX, Schedule, is_ignored
 from dfs.client.watch.table import Table, WatchEvent
@@ -20,7 +21,6 @@ from dfs.errors import DfsError, Retry
 from dfs.net import messages as m
 from dfs.net.messages.changes import coarsened
 from dfs.net.parts import FileStatus, Kind
-from dfs.rules.feature_level import LEVEL_INODES
 from dfs.rules.ids import new_session_id
 
 WAIT_MS: Final = 400  # of an idle poll; after a longer silence, the client would look for another leader
@@ -44,13 +44,12 @@ class Watcher:
     def __init__(self, core: Core, path: str, *, initial: bool, settle_s: float) -> None:
         if not 0 <= settle_s < math.inf:
             raise errors.InvalidArgument(f"the settle time must be finite and not negative, got {settle_s} s")
-        if not core.has_feature_level(LEVEL_INODES):
-            raise errors.Unsupported(f"a watch needs feature level {LEVEL_INODES}; run `dfs admin finish-upgrade`")
         root = core.ask(m.Stat(path, without_totals=True), m.StatReply).status
         if root.kind is not Kind.DIRECTORY:
             raise errors.NotADirectory(f"{paths.shown(path)} is not a directory; watch its parent").about(path)
         if paths.split_snapshot(root.path) is not None:
             raise errors.InvalidArgument(f"{paths.shown(path)} is in a snapshot, which never changes")
+        keep_directory(core, root.path)
         self._core, self._root = core, root.path
         self._session = new_session_id()  # not the client's, whose changes the feed would omit
         self._table = Table(root.path, settle_s)

@@ -6,7 +6,7 @@ from dfs.master.state.parts import StateParts
 from dfs.master.state.tree.namespace import ResolvedPath
 from dfs.master.state.tree.nodes import Directory, File, Node
 from dfs.net.attributes import Attributes, make_attributes, without_content_xattrs
-from dfs.net.directory_keys import EMPTIED, IMPLICIT, is_directory_key, is_stored
+from dfs.net.directory_keys import EMPTIED, IMPLICIT, USED, is_directory_key, is_stored
 from dfs.paths import parent, shown, split
 
 
@@ -98,8 +98,10 @@ class Pruner:
             path = parent(path)
 
     def _is_relied_on(self, path: str, node: Directory) -> bool:
-        """Whether a directory has a quota, a snapshot, an access key or a snapshot schedule."""
+        """Whether a directory has been watched or mounted, or has a quota, snapshot, access key or schedule."""
         parts = self._parts
+        if USED in node.attributes.xattrs:
+            return True
         if path in parts.quotas or parts.snapshots.first_below(path) is not None or self._is_key_root(path):
             return True
         return self._marks_emptied and bool(parts.schedules.of(node.inode))

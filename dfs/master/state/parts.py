@@ -80,7 +80,7 @@ from dfs.master.state.versions.sweeps import SWEEPS, SweepQueue
 from dfs.net.parts import SIZE_TOTAL_MAX
 from dfs.net.stamps import split_version
 from dfs.paths import ROOT, SNAPSHOTS_MARK, overlap, shown, split
-from dfs.rules.feature_level import LEVEL_TRASHED_DIRECTORIES
+from dfs.rules.feature_level import LEVEL_PRIVATE_COPIES, LEVEL_TRASHED_DIRECTORIES
 from dfs.rules.ids import ChunkHandle
 from dfs.rules.protection import staying_servers
 
@@ -317,6 +317,7 @@ class StateParts:
         self.namespace.has_versions = self.level >= LEVEL_VERSIONS
         self.namespace.has_timelines = self.level >= LEVEL_TIMELINES
         self.namespace.has_former_directories = self.level >= LEVEL_TRASHED_DIRECTORIES
+        self.namespace.has_private_uploads = self.level >= LEVEL_PRIVATE_COPIES
         self.quotas.tails_yield = self.level >= LEVEL_YIELDING_TAILS
         self.sharing.stamps_names = self.level >= LEVEL_VERSIONED_LINKS
         if self.level >= LEVEL_EDITS and not self.edits.first_revision:

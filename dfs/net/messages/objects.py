@@ -126,6 +126,16 @@ class DeleteMany(Mutation, frozen=True, array_like=True):
     hidden: str = ""
 
 
+@message(0x07A5)
+class KeepDirectory(Mutation, frozen=True, array_like=True):
+    """Mark a directory, so that deleting objects never removes it. Whether it is a key does not change. Reply: Done.
+
+    Needs feature level 8.
+    """
+
+    path: str
+
+
 @message(0x0B20)
 class CheckPut(Message, frozen=True, array_like=True):
     """Fail as a CommitFile of `size` bytes with these fields would fail now, but change nothing. Reply: Done.

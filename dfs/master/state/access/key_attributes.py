@@ -3,16 +3,22 @@
 An administrator's download or mount gives a file its stored owner, mode and extended attributes. A key must therefore
 not be able to plant a setuid program, a file capability or a device, or to change the content of such a program.
 It may create whiteouts, as any Linux user may: their device number is 0:0, and a key cannot set another.
+
+A key with an owner acts as that user, who is also a member of the group of each setgid directory that it writes to.
+What a key without one creates belongs to the owner of its directory, because the user of a gateway or of another
+machine means nothing there. A mount knows its callers, and root's directories are common ground, so both keep the
+creator. The key gains nothing by this: it may set any owner.
 """
 
 import stat
 from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, suppress
 from itertools import chain, islice
 from typing import Any, Final
 
 from msgspec.structs import replace
 
-from dfs.errors import AccessDenied
+from dfs.errors import AccessDenied, DfsError
 from dfs.master.state.handlers import tree_steps
 from dfs.master.state.handlers.batch_commands import files_reply
 from dfs.master.state.handlers.tree_commands import check_copied_links, check_subtree
@@ -29,6 +35,7 @@ from dfs.net.attributes import CAPABILITY, SET_IDS, WHITEOUT_MODE, Attributes, i
 from dfs.net.parts import CONTENT_XATTRS, DEVICE_XATTR, NewAttributes, PackedFile
 from dfs.paths import shown
 from dfs.rules import acl
+from dfs.rules.feature_level import LEVEL_DIRECTORY_OWNERS
 
 _ACLS: Final = (acl.ACCESS, acl.DEFAULT)
 _DEVICES: Final = (stat.S_IFCHR, stat.S_IFBLK)
@@ -80,15 +87,25 @@ def _restricted(parts: StateParts, key: m.KeyRecord, request: Any) -> NewAttribu
     if key.owner is None:
         return new
     uid, gid = key.owner
+    shared_gid = None if new.gid in (None, gid) else _shared_group(parts, request.path)
     if not isinstance(request, m.SetAttributes):
+        new_gid = gid if shared_gid is None else shared_gid
         return replace(
-            new, creator=key.owner, uid=None if new.uid is None else uid, gid=None if new.gid is None else gid
+            new, creator=key.owner, uid=None if new.uid is None else uid, gid=None if new.gid is None else new_gid
         )
     if (node := find(parts, request.path)) is not None:
         old = node.attributes
-        if new.uid not in (None, uid, old.uid) or new.gid not in (None, gid, old.gid):
+        if new.uid not in (None, uid, old.uid) or new.gid not in (None, gid, old.gid, shared_gid):
             raise _denied(key, f"set an owner other than {uid}:{gid} on", request.path)
     return new
+
+
+def _shared_group(parts: StateParts, path: str) -> int | None:
+    """Return the group that a new entry at a path would inherit, if any."""
+    if parts.level >= LEVEL_DIRECTORY_OWNERS:
+        with suppress(DfsError):  # the handler reports it
+            return parts.namespace.inheritance_at(parts.namespace.look(path, parents=True)).gid
+    return None
 
 
 def _check_copy(parts: StateParts, key: m.KeyRecord, request: Any, *, is_step: bool) -> None:
@@ -117,6 +134,13 @@ def _is_device(parts: StateParts, mode: int, xattrs: Iterable[tuple[str, bytes]]
 
 def _denied(key: m.KeyRecord, action: str, path: str) -> AccessDenied:
     return AccessDenied(f"access key {key.name!r} cannot {action} {shown(path)}", path=path)
+
+
+# --- during the command
+
+
+def inheriting_owners(parts: StateParts, key: m.KeyRecord) -> AbstractContextManager[None]:
+    return parts.namespace.owners_inherited(key.owner is None and parts.level >= LEVEL_DIRECTORY_OWNERS)
 
 
 # --- after the command

@@ -3,6 +3,7 @@
 Each handler validates first and then modifies the state, so a handler that raises `DfsError` has changed nothing.
 """
 
+import stat
 from typing import Final
 
 from msgspec.structs import replace
@@ -17,10 +18,11 @@ from dfs.master.state.operations.rights import NODE_ONLY
 from dfs.master.state.parts import TIME_MAX_MS, StateParts
 from dfs.master.state.tree.nodes import File
 from dfs.net import messages as m
-from dfs.net.attributes import creator_of
+from dfs.net.attributes import changed, creator_of
 from dfs.net.parts import NewAttributes
 from dfs.net.security.access_key import GENERATION_MAX, KEY_ID_SIZE, SECRET_NUMBER_MAX, check_key_name
 from dfs.paths import shown
+from dfs.rules.feature_level import LEVEL_DIRECTORY_OWNERS
 
 _ALL_RIGHTS: Final = sum(m.KeyRights)
 
@@ -46,8 +48,7 @@ def create_key(parts: StateParts, command: m.CreateKey) -> m.KeyReply:
     if not 0 < command.rights <= _ALL_RIGHTS:
         raise InvalidArgument("an access key needs one or more of the rights read, list, append and write")
     _check_validity(parts, command.secret_number, command.expires_ms)
-    attributes = NewAttributes(creator=command.owner or command.creator)
-    creator_of(attributes)  # validates the IDs
+    creator_of(NewAttributes(creator=command.owner or command.creator))  # validates the IDs
     if parts.keys.has_name(command.name):
         raise AlreadyExists(
             f"access key {command.name!r} already exists; `dfs key rotate` replaces its secret, and `dfs key revoke` "
@@ -56,7 +57,7 @@ def create_key(parts: StateParts, command: m.CreateKey) -> m.KeyReply:
     parts.keys.require_room()
     if isinstance(parts.namespace.locate(command.path, parents=True, with_aliases=False).node, File):
         raise NotADirectory(f"{shown(command.path)} is a file; an access key needs a directory")
-    make_directory(parts, m.MakeDirectory(command.call, command.path, True, attributes))
+    _make_key_directory(parts, command)
     key = m.KeyRecord(
         command.key_id,
         command.name,
@@ -71,6 +72,20 @@ def create_key(parts: StateParts, command: m.CreateKey) -> m.KeyReply:
         command.owner,
     )
     return _store(parts, key)
+
+
+def _make_key_directory(parts: StateParts, command: m.CreateKey) -> None:
+    """Create a missing directory. With an owner, it is private, and its new parents stay the creator's."""
+    is_missing = parts.namespace.look(command.path, parents=True).node is None
+    home_owner = command.owner if is_missing and parts.level >= LEVEL_DIRECTORY_OWNERS else None
+    creator = command.creator if home_owner else command.owner or command.creator
+    make_directory(parts, m.MakeDirectory(command.call, command.path, True, NewAttributes(creator=creator)))
+    if home_owner:
+        home = parts.namespace.force(command.path).node
+        assert home is not None, "the directory was created"
+        setgid = home.attributes.mode & stat.S_ISGID
+        uid, gid = home_owner
+        home.attributes = changed(home.attributes, NewAttributes(0o700 | setgid, uid, None if setgid else gid))
 
 
 @mutation(

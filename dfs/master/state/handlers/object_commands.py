@@ -30,7 +30,7 @@ from dfs.master.state.levels import (
 from dfs.master.state.operations import effects
 from dfs.master.state.operations.declarations import Change, mutation
 from dfs.master.state.operations.lookups import LITERAL, LITERAL_OR_EMPTY
-from dfs.master.state.operations.rights import READ, WRITE, Need, Rights, need_to_put, need_unless_upload
+from dfs.master.state.operations.rights import LIST, READ, WRITE, Need, Rights, need_to_put, need_unless_upload, on_path
 from dfs.master.state.parts import SUBTREE_MAX, StateParts
 from dfs.master.state.queries.files import require_content
 from dfs.master.state.tree.file_walk import visible_in
@@ -39,10 +39,11 @@ from dfs.master.state.tree.nodes import Directory, File, Node, count_nodes, node
 from dfs.master.state.tree.quotas import Growth, growths
 from dfs.master.state.versions.rule import Effect
 from dfs.net import messages as m
-from dfs.net.attributes import changed
-from dfs.net.directory_keys import is_stored
+from dfs.net.attributes import changed, with_xattr
+from dfs.net.directory_keys import USED, is_stored
 from dfs.net.parts import CONTENT_XATTRS, FileFailure, NewAttributes
 from dfs.paths import is_below, join, parent, shown, split
+from dfs.rules.feature_level import LEVEL_USED_DIRECTORIES
 from dfs.rules.partial_names import is_saved_upload
 
 COMPOSE_EXTENTS_MAX = 100_000  # extents that one command copies, not counting shared pages; takes about 0.3 s
@@ -171,6 +172,28 @@ def _only_adds_key(parts: StateParts, directory: Directory, command: m.PutDirect
     content = tuple(xattr for xattr in new.xattrs if xattr[0].startswith(CONTENT_XATTRS))
     is_content_only = bool(content) and new == NewAttributes(xattrs=content, creator=new.creator, umask=new.umask)
     return parts.level >= LEVEL_EMPTIED_DIRECTORIES and is_content_only and not is_key(directory)
+
+
+@mutation(
+    m.KeepDirectory,
+    since=LEVEL_USED_DIRECTORIES,
+    paths={"path": LITERAL},
+    rights=on_path(LIST),
+    seals=False,
+    changes={"path": Change.ENTRY},
+    shares=(),
+    new_chunks=None,
+    versions={},
+    is_user_change=False,
+)
+def keep_directory(parts: StateParts, command: m.KeepDirectory) -> m.Done:
+    """The list right suffices, as it does for a watch. The ctime stays, so that no lifecycle rule is delayed."""
+    resolved, node = existing(parts, command.path)
+    if not isinstance(node, Directory):
+        raise errors.NotADirectory(f"{shown(command.path)} is a file")
+    node.attributes = with_xattr(node.attributes, *USED)
+    parts.namespace.changed(resolved)
+    return m.Done()
 
 
 def _needs_to_delete_many(request: m.DeleteMany) -> Sequence[Need]:

@@ -36,15 +36,17 @@ from dfs.net.attributes import (
     NO_INHERITANCE,
     UMASK,
     Attributes,
+    changed,
     inheritance_of,
     new_directory,
     with_replication,
     without_content_xattrs,
 )
-from dfs.net.parts import saturated
+from dfs.net.parts import NewAttributes, saturated
 from dfs.net.stamps import HISTORY_MARK, split_version
 from dfs.paths import INODE_MARK, ROOT, SNAPSHOTS, SNAPSHOTS_MARK, check_canonical, shown, split, split_snapshot
 from dfs.rules.inheritance import Inheritance
+from dfs.rules.upload_names import UPLOADS
 
 FIRST_ID = 2  # the first inode or revision number to be allocated; the root has inode 1
 _NAMES_EXAMINED = 8  # by `unlinked_name`, whose cost must not grow with the number of hard links
@@ -121,9 +123,11 @@ class Namespace:
         self.has_versions = False  # True from LEVEL_VERSIONS on
         self.has_timelines = False  # True from LEVEL_TIMELINES on
         self.has_former_directories = False  # True from LEVEL_TRASHED_DIRECTORIES on
+        self.has_private_uploads = False  # True from LEVEL_PRIVATE_COPIES on
         # The entries other than regular files that the current command has linked (None) or unlinked, in order.
         self.moves: list[tuple[str, Attributes | None]] = []
         self._are_histories_open = False
+        self._are_owners_inherited = False
         # Called with the path of each linked subtree that brings directories, its root, and the ancestors created.
         self.on_directories: Callable[[str, Node, int], None] | None = None
         self.has_hard_links = False  # until one exists, batches skip looking for them
@@ -352,7 +356,18 @@ class Namespace:
 
     def inheritance(self, directory: Directory) -> Inheritance:
         """Return what the new entries of a directory inherit."""
-        return inheritance_of(directory.attributes) if self.has_inheritance else NO_INHERITANCE
+        own = directory.attributes
+        inheritance = inheritance_of(own) if self.has_inheritance else NO_INHERITANCE
+        return inheritance._replace(owner=(own.uid, own.gid)) if self._are_owners_inherited and own.uid else inheritance
+
+    @contextmanager
+    def owners_inherited(self, is_enabled: bool) -> Iterator[None]:
+        """Enclose a command whose new entries belong to the owner of their directory, unless that is root."""
+        self._are_owners_inherited = is_enabled
+        try:
+            yield
+        finally:
+            self._are_owners_inherited = False
 
     def inheritance_at(self, resolved: ResolvedPath) -> Inheritance:
         """Return what a new entry at a path inherits. Missing ancestors pass it on unchanged."""
@@ -367,6 +382,8 @@ class Namespace:
         for name in resolved.missing:
             owner = node.attributes.uid, node.attributes.gid
             attributes = new_directory(self.inheritance_at(resolved), *owner, resolved.umask)
+            if name == UPLOADS and self.has_private_uploads:  # the names in it reveal the keys of objects
+                attributes = changed(attributes, NewAttributes(mode=0o700))
             directory = Directory(self.allocate_id(), now_us, now_us, attributes)
             self._link(resolved, name, directory, now_us)
             resolved.chain.append(directory)

@@ -32,7 +32,7 @@ CHUNKS = content()[0]
 PATH_FIELDS = {"path", "paths", "source", "sources", "target", "files", "entries", "ranges", "removed", "old", "new"}
 # These follow no links.
 LITERAL = (m.LocateFiles, m.ListObjects, m.PutDirectory, m.ComposeFile, m.DeleteMany, m.ExpireObjects, m.CheckPut)
-LITERAL += (m.ListVersions, m.DeleteVersions, m.ChangeVersion, m.ListPast, m.ForgetPast)
+LITERAL += (m.ListVersions, m.DeleteVersions, m.ChangeVersion, m.ListPast, m.ForgetPast, m.KeepDirectory)
 
 
 def cases(user: User, d: str, inode: int) -> list[tuple[str, m.Message]]:
@@ -129,6 +129,7 @@ def cases(user: User, d: str, inode: int) -> list[tuple[str, m.Message]]:
         ("", ask(m.ReturnDelegation, HOLDER, m.Delegation(inode, False, 1))),
         ("w", m.Compact(f"{d}/missing", b"r" * 16, False)),
         ("l", m.ListObjects(d, 1)),
+        ("l", ask(m.KeepDirectory, d)),
         ("a", ask(m.PutDirectory, f"{d}/object", 1)),
         ("w", ask(m.PutDirectory, f"{d}/object", 1, overwrite=True)),
         ("ra", ask(m.ComposeFile, f"{d}/composed", 1, ranges)),
