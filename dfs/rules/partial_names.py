@@ -3,6 +3,9 @@
 The data accumulates in a hidden partial file. That of an upload has a directory of its own, because `ComposeFile` can
 publish a file and remove a directory in one step. A name depends only on that of the target, so the transfer of a
 changed source replaces the leftover of the earlier one.
+
+`is_unfinished` also covers the multipart uploads of S3 (dfs.rules.upload_names). All such entries are private to their
+owner, and are omitted from copies of a tree and from watches.
 """
 
 import hashlib
@@ -10,6 +13,7 @@ import re
 from typing import Final
 
 from dfs.paths import encode_name
+from dfs.rules.upload_names import UPLOADS
 
 KEPT_S: Final = 7 * 86_400  # a leftover expires when no transfer has added to it for this long
 PART_SUFFIX: Final = ".dfs-part"
@@ -50,4 +54,13 @@ def is_in_saved_upload(path: str) -> bool:
 
 def is_unfinished(name: str, *, is_directory: bool) -> bool:
     """Return whether an entry belongs to an unfinished transfer, which other transfers and watches ignore."""
-    return is_saved_upload(name) if is_directory else is_partial_file(name)
+    if not name.endswith((PART_SUFFIX, UPLOADS)):  # fast path
+        return False
+    return (name == UPLOADS or is_saved_upload(name)) if is_directory else is_partial_file(name)
+
+
+def is_in_unfinished(path: str, *, is_directory: bool) -> bool:
+    """Return whether a relative path, or a directory above it, belongs to an unfinished transfer."""
+    *directories, name = path.split("/")
+    is_inside = any(is_unfinished(directory, is_directory=True) for directory in directories)
+    return is_inside or is_unfinished(name, is_directory=is_directory)

@@ -22,6 +22,7 @@ from dfs.net.stamps import VersionLock
 from dfs.rules.key_order import common_prefix
 from dfs.rules.upload_names import OWNED_MARK, UPLOADS, id_of, name_prefix
 from dfs.runtime.log import get_logger
+from dfs.system.users import user_id
 
 XATTR: Final = CONTENT_XATTRS + "s3-upload"
 READ_COUNT: Final = 256  # uploads per request to the masters
@@ -48,9 +49,11 @@ class Upload(msgspec.Struct, frozen=True, array_like=True):
     def attributes(self) -> NewAttributes:
         """Return those of the upload's directory, which is private because the object may be.
 
-        It inherits no default ACL, so a part is private only if it is a copy of a private object.
+        It does not go to the owner of the bucket, who may have no access to the object's directory. It inherits no
+        default ACL, so a part is private only if it is a copy of a private object.
         """
-        return NewAttributes(mode=0o700, xattrs=((XATTR, msgspec.msgpack.encode(self)),), drops_xattrs=True)
+        xattrs = ((XATTR, msgspec.msgpack.encode(self)),)
+        return NewAttributes(mode=0o700, uid=user_id(), xattrs=xattrs, drops_xattrs=True)
 
 
 def new_upload_id(now_ms: int, owner: bytes = b"") -> str:

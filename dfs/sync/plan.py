@@ -15,7 +15,8 @@ import msgspec
 from dfs.errors import InvalidArgument
 from dfs.net.parts import TIME_MS_MAX, TIME_MS_MIN
 from dfs.paths import decode_name
-from dfs.rules.partial_names import PART_SUFFIX, is_unfinished, partial_file_name, upload_name
+from dfs.rules.partial_names import is_unfinished, partial_file_name, upload_name
+from dfs.rules.upload_names import UPLOADS
 from dfs.sync.patterns import EVERYTHING, Rules
 
 
@@ -230,7 +231,7 @@ def plan_directory(source: Listing, target: Listing, plan_options: PlanOptions) 
     needs_all_entries = plan_options.by_content or plan_options.hard_links
     unchanged = None if needs_all_entries else subdirectories_if_equal(source, target)
     if unchanged is not None:  # fast path: most directories have not changed
-        return [Step(Action.ENTER, name, DIRECTORY) for name in unchanged]
+        return [Step(Action.ENTER, name, DIRECTORY) for name in unchanged if not is_unfinished(name, is_directory=True)]
     source, target = _by_name(source), _by_name(target)
     parts, steps = _parts_in(target), []
     source, target = _without_parts(source), _without_parts(target)
@@ -255,7 +256,7 @@ def _parts_in(listing: Listing) -> Listing:
     return {
         name: listing[name]
         for name in listing
-        if name.endswith(PART_SUFFIX)
+        if name.startswith(".")
         and listing[name].type in (Type.FILE, Type.DIRECTORY)
         and is_unfinished(name, is_directory=listing[name].type is Type.DIRECTORY)
     }
@@ -269,7 +270,8 @@ def _without_parts(listing: Listing) -> Listing:
 def _expired_parts(parts: Listing, steps: list[Step], plan_options: PlanOptions) -> list[Step]:
     """Return the actions that remove old partial files, and with --delete all saved data that no step continues.
 
-    A name does not tell whether a filter excludes its file, so recent data stays if there are filters.
+    A name does not tell whether a filter excludes its file, so recent data stays if there are filters. Multipart
+    uploads always stay, because they cannot start again by themselves.
     """
     removes_all = plan_options.deletes and not plan_options.rules
     name_of = partial_file_name if plan_options.is_target_local else upload_name
@@ -278,6 +280,7 @@ def _expired_parts(parts: Listing, steps: list[Step], plan_options: PlanOptions)
         Step(Action.EXPIRE, name, old=entry)
         for name, entry in sorted(parts.items())
         if name not in continued
+        and name != UPLOADS
         and (removes_all or (entry.type is Type.FILE and entry.time_ms < plan_options.parts_since_ms))
     ]
 
@@ -465,6 +468,8 @@ class _Guard(NamedTuple):
             return []
         kept, _, removable = self.match(path, EMPTY_LISTING, _by_name(listing))
         included = _included(path, removable, self.rules)
+        if self.rules:  # the target of a multipart upload may be excluded
+            included = {name: child for name, child in included.items() if name != UPLOADS}
         steps = [step._replace(path=child_path(path, step.path)) for step in kept]
         is_removable = len(included) == len(listing)
         for name, child in sorted(included.items()):

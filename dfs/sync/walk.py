@@ -20,7 +20,7 @@ from dfs.client.unpacking import UnpackItem
 from dfs.errors import AlreadyExists, LocalError, NotADirectory, NotFound
 from dfs.net.messages import LocateManyReply
 from dfs.net.parts import Kind
-from dfs.rules.partial_names import PART_SUFFIX, is_unfinished
+from dfs.rules.partial_names import is_unfinished
 from dfs.sync.patterns import Rules
 from dfs.sync.plan import child_path
 from dfs.sync.transfer import Transfer
@@ -37,7 +37,7 @@ class LocalEntry(NamedTuple):
 
 
 def _is_left_out(path: str, rules: Rules, *, is_directory: bool) -> bool:
-    if path.endswith(PART_SUFFIX) and is_unfinished(paths.basename(path), is_directory=is_directory):
+    if is_unfinished(path.rpartition("/")[2], is_directory=is_directory):
         return True
     return bool(rules) and rules.excludes(path, is_directory=is_directory)
 

@@ -26,9 +26,8 @@ from dfs.http.messages import Request, Response
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind
 from dfs.rules.grouping import filled
-from dfs.rules.partial_names import is_in_saved_upload
+from dfs.rules.partial_names import is_in_unfinished
 from dfs.rules.small_data import PACKED_FILE_SIZE_MAX
-from dfs.rules.upload_names import UPLOADS
 from dfs.web.calls import Call, read_json
 from dfs.web.downloads import attachment_headers, read_pieces
 from dfs.web.errors import WebError, bad_request
@@ -137,7 +136,7 @@ class _Archive:
     def _walk(self) -> Iterator[FileStatus]:
         for path, status in self._walk_selected() if self._selected else self._client.walk(self._root.path):
             relative = path.removeprefix(self._root.path)
-            if UPLOADS not in relative.split("/") and not is_in_saved_upload(relative):
+            if not is_in_unfinished(relative, is_directory=status.kind is Kind.DIRECTORY):
                 yield normalized_status(status, path)
 
     def _walk_selected(self) -> Iterator[tuple[str, FileStatus]]:

@@ -16,8 +16,7 @@ from dfs import paths
 from dfs.client.watch.table import Table
 from dfs.net import messages as m
 from dfs.net.stamps import HISTORY
-from dfs.rules.partial_names import is_in_saved_upload
-from dfs.rules.upload_names import UPLOADS
+from dfs.rules.partial_names import is_in_unfinished
 
 BATCH_MAX: Final = 200  # lookups between two polls of the feed
 STALE_PATHS_MAX: Final = 100_000  # beyond this, the whole tree is listed instead
@@ -27,12 +26,17 @@ TAIL_POLL_S: Final = 0.4  # between two lookups of a file that has an open tail
 TAIL_POLLS_PER_S: Final = 100  # of all such files together
 BURST_QUIET_S: Final = 0.4  # a write-back mount that has changed nothing for this long has ended its burst
 BURST_MAX_S: Final = 10.0  # the longest delay of a lookup for the sake of a write-back mount
-_IGNORED_NAMES: Final = frozenset({UPLOADS, paths.SNAPSHOTS, HISTORY})
+_IGNORED_NAMES: Final = frozenset({paths.SNAPSHOTS, HISTORY})
 
 
 def is_ignored(relative_path: str) -> bool:
-    """Return whether a path belongs to an unfinished upload, a snapshot or the history of a versioned directory."""
-    return not _IGNORED_NAMES.isdisjoint(relative_path.split("/")) or is_in_saved_upload(relative_path)
+    """Return whether a path belongs to an unfinished transfer, a snapshot or a versioned directory's history."""
+    if "/." not in f"/{relative_path}":  # fast path
+        return False
+    if not _IGNORED_NAMES.isdisjoint(relative_path.split("/")):
+        return True
+    # The feed does not tell the type of an entry.
+    return any(is_in_unfinished(relative_path, is_directory=choice) for choice in (False, True))
 
 
 class _Burst:

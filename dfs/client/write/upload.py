@@ -454,9 +454,10 @@ class Upload(Caller):
                 growth -= (old.size - commit.offset) * replication  # these bytes overwrite existing data
         try:
             self.check_quota(path, growth, parents=parents)
-        except errors.QuotaExceeded:
+        except errors.QuotaExceeded as error:
             if not is_looked_up:
-                raise
+                text = error.message + self._unfinished_text(path, size * max(1, replication))
+                raise errors.QuotaExceeded(text, **error.details) from None
             # The replaced file frees its space, so look up its size and check again.
             self.check(commit, size, replication)
 
@@ -491,6 +492,14 @@ class Upload(Caller):
                     f"or have the quota raised: dfs quota set --bytes SIZE {shell_quote(quota.path)}",
                     directory=quota.path,
                 )
+
+    def _unfinished_text(self, path: str, stored_size: int) -> str:
+        """Return what the masters say about the unfinished transfers in the quota that a file would exceed."""
+        try:
+            self._ask(m.CheckPut(path, 0, stored_size, replication=1, overwrite=True), m.Done)
+        except errors.DfsError as error:
+            return error.details.get(errors.UNFINISHED, "")
+        return ""
 
     def _versions_text(self, directory: str) -> str:
         try:

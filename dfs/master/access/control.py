@@ -37,6 +37,7 @@ from dfs.master.state.handlers import calendar
 from dfs.master.state.handlers.table import MUTATIONS
 from dfs.master.state.operations.declarations import OPERATIONS, request
 from dfs.master.state.operations.rights import NODE_ONLY
+from dfs.master.state.queries.unfinished import naming_unfinished
 from dfs.master.state.tree.key_trash import EarlyExpiry
 from dfs.net import messages as m
 from dfs.net.aio.server import CONNECTIONS_MAX, DirectFuture, RequestContext
@@ -127,9 +128,9 @@ class AccessControl:
         return calendar.offset_hint(calendar_ms - wall_ms) if is_cause else ""
 
     def _explained(self, request: m.Message, reply: m.Message) -> m.Message:
-        """Add the reason to the refusal of an expiry time. The replicated state does not know the wall-clock time."""
+        """Add the reason to a refusal by a quota, or of an expiry time. The state does not know the wall-clock time."""
         if not isinstance(request, m.CreateKey | m.RotateKey) or not isinstance(reply, m.ErrorReply):
-            return reply
+            return naming_unfinished(self._state.parts, reply)
         expires_ms, keys = request.expires_ms, self._state.parts.keys
         if expires_ms is None and keys.has_name(request.name):
             expires_ms = keys.named(request.name).expires_ms
@@ -173,6 +174,8 @@ class AccessControl:
     def handle(self, request: m.Message, context: RequestContext) -> Awaitable[m.Message]:
         """Return an awaitable for the reply to a request. A `DfsError` may be raised or be an `ErrorReply`."""
         if context.caller.is_node:
+            if isinstance(request, m.CheckPut):
+                return finished_by(self._dispatch(request, context), lambda reply: self._explained(request, reply))
             if not _is_audited(request):
                 return self._dispatch(request, context)
             # An administrator must still be able to move the leadership.
@@ -207,6 +210,8 @@ class AccessControl:
                 del self._in_progress[key.key_id]
             self._limits.record(key, request, reply)
             reply = self._audited(request, context, with_denials(key, request, reply))
+            if key.rights & m.KeyRights.LIST:  # `redacted` replaces the error of a quota above the key's directory
+                reply = naming_unfinished(self._state.parts, reply)
             return self._grants.restrict(caller, redacted(key, reply), key.expires_ms)
 
         self._expect(request)

@@ -1,4 +1,7 @@
-"""The leader's task that deletes the unfinished uploads of `put` and `sync` which nobody has continued."""
+"""The leader's task that deletes the unfinished uploads of `put` and `sync` which nobody has continued.
+
+It also makes the directories of all unfinished uploads private. Release 0.7 creates them with the default mode.
+"""
 
 from itertools import islice
 from typing import Final
@@ -12,10 +15,10 @@ from dfs.master.raft_state import MasterState
 from dfs.master.state.tree.file_walk import entries_in, visible_after
 from dfs.master.state.tree.nodes import Directory
 from dfs.net import messages as m
-from dfs.net.parts import CallId
+from dfs.net.parts import CallId, NewAttributes
 from dfs.paths import basename
 from dfs.rules.ids import new_session_id
-from dfs.rules.partial_names import KEPT_S, is_partial_file, is_saved_upload
+from dfs.rules.partial_names import KEPT_S, is_partial_file, is_saved_upload, is_unfinished
 from dfs.runtime.clock import Deadline
 from dfs.runtime.log import get_logger
 
@@ -27,7 +30,7 @@ log = get_logger(__name__)
 
 
 class UploadExpiryTask:
-    """Scans for the directories of dfs.rules.partial_names. A deletion is an ordinary request to the leader."""
+    """Scans for the directories of dfs.rules.partial_names. A change is an ordinary request to the leader."""
 
     name = "upload_expiry"
     interval_s = 1.0
@@ -51,19 +54,37 @@ class UploadExpiryTask:
             for path, node in seen
             if isinstance(node, Directory) and is_expired(basename(path), node, since_us)
         ]
+        exposed = [
+            (f"/{path}", node.inode)
+            for path, node in seen
+            if isinstance(node, Directory) and is_exposed(basename(path), node)
+        ]
         for path, inode in expired:
-            await self._delete(path, inode)
+            deletion = m.Delete(_new_call(), path, recursive=True, skip_trash=True, inode=inode)
+            await self._change(deletion, "unfinished_upload_expired")
+        for path, inode in exposed:
+            if (path, inode) not in expired:
+                chmod = m.SetAttributes(_new_call(), path, NewAttributes(mode=0o700), inode=inode)
+                await self._change(chmod, "unfinished_upload_made_private")
 
-    async def _delete(self, path: str, inode: int) -> None:
-        request = m.Delete(CallId(new_session_id(), 1, 1), path, recursive=True, skip_trash=True, inode=inode)
+    async def _change(self, request: m.Delete | m.SetAttributes, event: str) -> None:
         try:
             reply = await call_leader(self._leadership, self._connections, request, Deadline.after(TASK_TIMEOUT_S))
         except DfsError as error:  # the next scan decides again
             reply = m.ErrorReply(error.code, error.message)
         if isinstance(reply, m.ErrorReply):
-            log.info("unfinished_upload_kept", path=path, reason=reply.text)
+            log.info("unfinished_upload_kept", path=request.path, reason=reply.text)
         else:
-            log.info("unfinished_upload_expired", path=path)
+            log.info(event, path=request.path)
+
+
+def _new_call() -> CallId:
+    return CallId(new_session_id(), 1, 1)
+
+
+def is_exposed(name: str, directory: Directory) -> bool:
+    """Return whether a directory holds unfinished uploads, and other users than its owner have access to it."""
+    return is_unfinished(name, is_directory=True) and bool(directory.attributes.mode & 0o077)
 
 
 def is_expired(name: str, directory: Directory, since_us: int) -> bool:

@@ -12,6 +12,7 @@ import time
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
+from typing import Final
 
 from dfs import paths
 from dfs.client.calls.attributes import set_local
@@ -31,6 +32,8 @@ from dfs.sync.resume.progress import RESUMABLE_SIZE_MIN, FileProgress, gaps, is_
 from dfs.sync.transfer import Transfer
 from dfs.system import descriptors
 from dfs.system.new_files import link_unnamed, set_mode
+
+_PRIVATE: Final = 0o600
 
 
 def download_file(
@@ -100,6 +103,7 @@ class _PartialFile(NewFile):
         self._path = target.with_name(paths.to_local(partial_file_name(paths.from_local(target.name))))
         self._lock = threading.Lock()
         self._saves_from_s: float | None = step_end_s()
+        self._mode = os.fstat(self._open_file().fd).st_mode  # it is private while it has the hidden name
 
     @property
     def size(self) -> int:
@@ -115,7 +119,7 @@ class _PartialFile(NewFile):
                 if status.st_nlink > 1:  # writing would change the other links
                     descriptors.remove(self._path)
                     return
-                set_mode(found.fd, own.st_mode)  # the source or the target may have become private
+                set_mode(found.fd, _PRIVATE)
                 super().close()
                 self._file, self._temporary, self._saves_from_s = found, self._path, None
 
@@ -131,6 +135,7 @@ class _PartialFile(NewFile):
         if os.path.lexists(self._path):
             return
         leftovers.record(self._path)
+        set_mode(self._open_file().fd, _PRIVATE)
         if self._temporary is None:
             descriptors.lock_file(self._open_file().fd)
             link_unnamed(self._open_file().fd, self._path)
@@ -164,6 +169,7 @@ class _PartialFile(NewFile):
     def publish(self, *, overwrite: bool) -> None:
         if self._temporary == self._path and not has_name(self._open_file().fd, self._path):
             raise LocalFileError(f"{str(self._path)!r} was removed during the download; run the command again")
+        set_mode(self._open_file().fd, self._mode)
         super().publish(overwrite=overwrite)
 
     def close(self, *, keeps: bool = False) -> None:
