@@ -42,7 +42,6 @@ from dfs.master.state.levels import (
 )
 from dfs.master.state.old_formats.holds import HOLDS, HoldTable
 from dfs.master.state.old_formats.index_build import IndexBuild
-from dfs.master.state.old_formats.moves import MoveLog
 from dfs.master.state.progress import PENDING_INODES, PROGRESS
 from dfs.master.state.table import BoundTable, Table, Trees, check_all_listed, owned_by, owned_by_state
 from dfs.master.state.tree.detached import is_detached
@@ -209,7 +208,6 @@ class StateParts:
         self.holds = HoldTable()
         self.locks = LockTable()
         self.keys = KeyTable()
-        self.moves = MoveLog()
 
     @property
     def restore(self) -> Restore | None:

@@ -1,4 +1,4 @@
-"""Requests that treat a directory tree as a flat store of objects, as S3 does. They need feature level 3.
+"""Requests that treat a directory tree as a flat store of objects, as S3 does.
 
 Each has the field `root_depth`, as CommitFile does: the first `root_depth` components of its path are the root of the
 tree. The root must exist, or the request fails with `NotFound` and the detail `missing_root`. No symbolic link is
@@ -99,7 +99,7 @@ class ComposeFile(Mutation, frozen=True, array_like=True):
 class PutDirectory(Mutation, frozen=True, array_like=True):
     """Create a directory, or with `overwrite` give an existing one these attributes. Reply: StatReply.
 
-    From feature level 4 on, adding only content attributes to a directory that is not a key needs no `overwrite`.
+    Adding only content attributes to a directory that is not a key needs no `overwrite`.
     """
 
     path: str
@@ -112,8 +112,8 @@ class PutDirectory(Mutation, frozen=True, array_like=True):
 class DeleteMany(Mutation, frozen=True, array_like=True):
     """Delete entries, each of which fails independently, and the implicit directories that become empty.
 
-    Files go to the trash unless `skip_trash` is set. A directory that is not empty becomes implicit instead. From
-    feature level 4 on, any other directory that becomes empty is marked, so that it does not become a key.
+    Files go to the trash unless `skip_trash` is set. A directory that is not empty becomes implicit instead. Any
+    other directory that becomes empty is marked, so that it does not become a key.
 
     The only entry of a request may be the root directory. The whole tree is then deleted permanently, provided that it
     contains only directories without a content attribute, and directories named `hidden` with any contents.
@@ -140,7 +140,7 @@ class KeepDirectory(Mutation, frozen=True, array_like=True):
 class CheckPut(Message, frozen=True, array_like=True):
     """Fail as a CommitFile of `size` bytes with these fields would fail now, but change nothing. Reply: Done.
 
-    Needs feature level 4.
+
     """
 
     path: str
@@ -155,8 +155,8 @@ class CheckPut(Message, frozen=True, array_like=True):
 class ExpireObjects(Mutation, frozen=True, array_like=True):
     """Delete entries as DeleteMany does, except those that have changed, which fail with `Conflict`.
 
-    The whole request fails with `Conflict` unless `rules` is the value of the root's attribute `RULES_XATTR`. Needs
-    feature level 4. Reply: CommitManyReply.
+    The whole request fails with `Conflict` unless `rules` is the value of the root's attribute `RULES_XATTR`.
+    Reply: CommitManyReply.
     """
 
     entries: tuple[ExpiredEntry, ...]
