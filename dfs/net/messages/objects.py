@@ -126,7 +126,7 @@ class DeleteMany(Mutation, frozen=True, array_like=True):
     hidden: str = ""
 
 
-@message(0x07A5)
+@message(0x0260)
 class KeepDirectory(Mutation, frozen=True, array_like=True):
     """Mark a directory, so that deleting objects never removes it. Whether it is a key does not change. Reply: Done.
 
