@@ -158,7 +158,6 @@ HEADER_FIELDS: Final = (  # stored in the first record of a checkpoint
     "balance_mode",
     "balance_threshold_ppm",
 )
-VOLATILE_FIELDS: Final = ("moves",)  # lost when a checkpoint is loaded, so no command may depend on them
 
 
 class StateParts:
@@ -620,4 +619,4 @@ class StateParts:
                         yield
 
 
-check_all_listed(StateParts(0, 1), [*HEADER_FIELDS, *VOLATILE_FIELDS, *(it for entry in TABLES for it in entry.fields)])
+check_all_listed(StateParts(0, 1), [*HEADER_FIELDS, *(it for entry in TABLES for it in entry.fields)])
