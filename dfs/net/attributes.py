@@ -99,6 +99,8 @@ def new_entry(
     mkdir(2), a mode cannot clear the inherited setgid bit of a directory.
     """
     uid, gid = creator_of(new)
+    if new is not None and new.umask is not None:  # not from a mount, which names its caller
+        uid, gid = parent.owner_for(uid, gid)
     requested = mode | UMASK if mode & PERMISSIONS else mode
     if new is not None and new.source_mode is not None and not link:
         requested = stat.S_IFMT(mode) | new.source_mode & 0o777
@@ -126,7 +128,8 @@ def copied(parent: Inheritance, source: Attributes) -> Attributes:
     """Return the attributes of a copy: those of its source, except for what it inherits, as with cp(1)."""
     if parent is NO_INHERITANCE:
         return source
-    made = _inherited(parent, source, 0)
+    uid, gid = parent.owner_for(source.uid, source.gid)
+    made = _inherited(parent, replace(source, uid=uid, gid=gid), 0)
     if made.gid != source.gid and made.mode & stat.S_ISGID and not stat.S_ISDIR(made.mode):
         return replace(made, mode=made.mode & ~stat.S_ISGID)
     return made
