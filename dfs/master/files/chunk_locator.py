@@ -134,7 +134,7 @@ def _located_file(
 def _require_support(is_supported: bool, path: str) -> None:
     """Refuse a client that would misread the holes or the inline data of a reply."""
     if not is_supported:
-        raise Unsupported(f"{path!r} has holes or inline data, which this client cannot read; upgrade this client")
+        raise Unsupported(f"{path!r} is sparse or has inline data, which this client cannot read; upgrade this client")
 
 
 class Shortage(NamedTuple):

@@ -1,4 +1,4 @@
-"""Where compaction, pins, draining, upgrades and clients of earlier releases meet, on an in-process cluster."""
+"""Where compaction, pins and draining meet, on an in-process cluster."""
 
 import io
 import os
@@ -9,16 +9,17 @@ import pytest
 
 from dfs.client import DfsClient
 from dfs.errors import NotEnoughServers
-from dfs.master.admin.upgrade import UpgradeCoordinator
 from dfs.master.backup.offline_exports import REQUEST_FILE, request_pin, send_request
 from dfs.master.compaction.compactor import Compactor
-from dfs.master.legacy.released_readers import HOLD_MS, RENEW_MS
-from dfs.master.state.commands import ChangeReplicas, KeepNewerCopies, RaiseLevel, RecordRollback, ReplicaChange
+from dfs.master.state.commands import (
+    ChangeReplicas,
+    HoldFile,
+    KeepNewerCopies,
+    RecordRollback,
+    ReplicaChange,
+)
 from dfs.master.state.queries.files import extent_window, regular_file
 from dfs.net import messages as m
-from dfs.net.blocking.channel import Channel
-from dfs.runtime.clock import Deadline
-from dfs.testing.cluster import wait_until
 from tests.support.in_process.backups import BackupCluster
 from tests.support.in_process.cluster import CAPACITY
 from tests.support.in_process.compaction import after_copy
@@ -26,7 +27,6 @@ from tests.support.in_process.compaction import after_copy
 pytestmark = pytest.mark.long
 
 GRACE_S = 600
-OLD_LOCATE = m.Locate("/f", takes_inline=True, knows_holes=True)  # as the format 2 client sends it
 
 
 @pytest.fixture(autouse=True)
@@ -65,62 +65,15 @@ def compacts(cluster: BackupCluster) -> bool:
     return regular_file(cluster.leader.state.parts, "/f").extents != before
 
 
-@pytest.mark.guarantee("Compaction is invisible")
-def test_file_that_an_older_client_has_located_is_not_compacted_until_the_hold_ends(
+def test_locate_by_extent_index_holds_no_file_and_a_stored_hold_delays_no_compaction(
     cluster: BackupCluster, client: DfsClient
 ) -> None:
     mostly_dead(client)
-    client._ask(OLD_LOCATE, m.LocateReply)
-    applied = cluster.leader.leadership.status().applied_index
-    client._ask(OLD_LOCATE, m.LocateReply)
-    assert cluster.leader.leadership.status().applied_index == applied, "a held file needs no log entry"
-    cluster.lead("m2")
-    assert not compacts(cluster)
-    cluster.pass_time((HOLD_MS + RENEW_MS) / 1000 + 3600, runs_backups=False)
-    cluster.run(cluster.leader.leadership.propose_or_raise(RaiseLevel(0)))  # advances the state clock
-    cluster.pass_time(0, runs_backups=False)
+    status = client._ask(m.Locate("/f", takes_inline=True, knows_holes=True), m.LocateReply).status
+    assert not cluster.leader.state.parts.holds
+    hold = HoldFile(status.inode, status.version, cluster.clock.wall_ms() + 86_400_000)
+    cluster.run(cluster.leader.leadership.propose_or_raise(hold))
     assert compacts(cluster)
-
-
-@pytest.mark.guarantee("Compaction is invisible")
-def test_hold_that_begins_during_a_pass_wins(
-    cluster: BackupCluster, client: DfsClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    mostly_dead(client)
-    after_copy(monkeypatch, lambda: client._ask(OLD_LOCATE, m.LocateReply))
-    assert not compacts(cluster)
-    assert len(cluster.leader.state.parts.holds) == 1
-
-
-def test_follower_has_the_file_of_a_stale_read_held(cluster: BackupCluster, client: DfsClient) -> None:
-    mostly_dead(client)
-    cluster.master("m2").log.age_s = 0.0
-    with Channel.connect(cluster.config.master("m2").address, cluster.key, Deadline.after(30)) as channel:
-        channel.call(m.Locate("/f", stale_ms=60_000, takes_inline=True), Deadline.after(30))
-    forwarded = cluster.master("m2").released_readers._forwarded
-    wait_until(lambda: len(cluster.leader.state.parts.holds) == 1 and not forwarded, 30, "the file is held")
-
-
-@pytest.mark.guarantee("A recent export stays readable")
-def test_upgrade_holds_existing_files_and_pins_earlier_exports(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def stay_at_level_2(self: UpgradeCoordinator, _asked_by: str) -> None:
-        await self._leadership.propose_or_raise(RaiseLevel(2))
-
-    with monkeypatch.context() as patch:
-        patch.setattr(UpgradeCoordinator, "raise_level", stay_at_level_2)
-        cluster = BackupCluster(tmp_path, compaction_min_gain=1)
-    with cluster, cluster.client() as client:
-        mostly_dead(client)
-        client.admin.fetch_state(io.BytesIO())
-        cluster.run(cluster.leader.upgrade.raise_level("a test"))
-        cluster.clock.advance(1)
-        assert not compacts(cluster)
-        assert client.repack("/").chunk_count == 1
-        cluster.pass_time(GRACE_S + 1)
-        assert cluster.replica_count() == 6
-        cluster.pass_time(cluster.config.export_keep_s)
-        cluster.pass_time(1)
-        assert cluster.replica_count() == 3
 
 
 @pytest.mark.guarantee("A recent export stays readable")

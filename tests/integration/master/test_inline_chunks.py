@@ -8,16 +8,14 @@ from typing import Any
 import pytest
 
 from dfs.client import DfsClient
-from dfs.errors import ChunkCorrupt, InvalidArgument
+from dfs.errors import ChunkCorrupt, Unsupported
 from dfs.master.files import chunk_locator, inline
 from dfs.master.files.inline import InlineChunks, InlineTask
 from dfs.master.servers.sessions import Sessions
 from dfs.master.state.commands import ReplicaChange
 from dfs.master.state.content import inline as table
-from dfs.master.state.levels import LEVEL_FIRST
 from dfs.net import messages as m
 from dfs.net.parts import DiskReport
-from dfs.rules.ids import ServerId
 from tests.support.in_process.chunk_counts import held, stored_count
 from tests.support.in_process.cluster import MemoryCluster
 
@@ -100,7 +98,7 @@ def test_replica_lost_during_a_move_is_not_counted(
     cluster: MemoryCluster, client: DfsClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client.put(io.BytesIO(SMALL), "/a", replication=1)
-    master, store, losers = cluster.master("m1"), InlineChunks._store, set[ServerId]()
+    master, store = cluster.master("m1"), InlineChunks._store
 
     async def store_and_lose(chunks: InlineChunks, server: Any, handles: Any, failed: Any) -> Any:
         stored = await store(chunks, server, handles, failed)
@@ -112,7 +110,6 @@ def test_replica_lost_during_a_move_is_not_counted(
         disks = (DiskReport("memory", 1 << 40, 1 << 40, 0, "ok"),)
         beat = m.Heartbeat(server.server_id, seen.incarnation, 1 << 40, 1 << 40, 0, 0, disks, removed=lost)
         await master.reports.heartbeat(beat)
-        losers.add(server.server_id)
         return stored
 
     handles = [handle for handle, _ in master.state.parts.chunks.inline.items()]
@@ -120,7 +117,7 @@ def test_replica_lost_during_a_move_is_not_counted(
         patch.setattr(InlineChunks, "_store", store_and_lose)
         assert cluster.run(master.inline.move(handles)) == 0
     assert read(client, "/a") == SMALL
-    assert cluster.run(master.inline.move(handles, losers)) == 1
+    assert cluster.run(master.inline.move(handles)) == 1
     assert (held(cluster), stored_count(cluster)) == (0, 1)
     assert read(client, "/a") == SMALL
 
@@ -142,19 +139,6 @@ def test_unconfirmed_replica_is_not_counted(
     assert read(client, "/a") == SMALL
     for server in cluster.chunk_servers:
         server.start()
-
-
-def test_no_inline_chunks_before_the_feature_level_is_raised(tmp_path: Path) -> None:
-    with MemoryCluster(tmp_path, masters=2) as cluster, cluster.client() as client:
-        for master in cluster.masters:
-            master.state._parts.level = LEVEL_FIRST
-        put(client, "/a", SMALL)
-        put(client, "/b", SMALL)
-        assert (held(cluster), stored_count(cluster)) == (0, 6)
-        client._upload._reserve._inline_sizes[client._replication] = 4096  # a client that ignores the masters' limit
-        with pytest.raises(InvalidArgument):
-            put(client, "/c", SMALL)
-        assert held(cluster) == 0
 
 
 @pytest.mark.guarantee("Any one machine can fail")
@@ -194,26 +178,8 @@ def test_oldest_inline_chunks_are_moved_above_the_limit(
         assert read(client, f"/{number}") == SMALL + bytes([number])
 
 
-class OlderClient:
-    """Sends requests like a client without inline chunk support."""
-
-    def __init__(self, client: DfsClient) -> None:
-        self._client = client
-
-    def ask(self, message: m.Message, reply: type[Any]) -> Any:
-        return self._client._ask(message, reply)
-
-
-def test_an_older_client_finds_small_files_on_chunk_servers(cluster: MemoryCluster, client: DfsClient) -> None:
-    for number in range(3):
-        put(client, f"/{number}", SMALL)
-    older = OlderClient(client)
-    located = older.ask(m.Locate("/0"), m.LocateReply)
-    assert [(len(extent.replicas), extent.content) for extent in located.extents] == [(3, b"")]
-    assert held(cluster) == 2
-    surveyed = older.ask(m.SurveyFiles("/1", "", 0, 10), m.SurveyFilesReply)
-    assert [(len(chunk.replicas), chunk.is_inline) for chunk in surveyed.chunks] == [(3, False)]
-    many = older.ask(m.LocateMany("/"), m.LocateManyReply)
-    assert [(len(chunk.replicas), chunk.content) for chunk in many.chunks] == [(3, b"")] * 3
-    assert held(cluster) == 0
-    assert read(client, "/2") == SMALL
+def test_client_without_support_for_inline_data_is_told_to_upgrade(client: DfsClient) -> None:
+    put(client, "/a", SMALL)
+    for request, reply in (m.Locate("/a"), m.LocateReply), (m.LocateMany("/"), m.LocateManyReply):
+        with pytest.raises(Unsupported, match="upgrade this client"):
+            client._ask(request, reply)

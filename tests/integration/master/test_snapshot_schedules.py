@@ -9,7 +9,7 @@ from click.testing import CliRunner
 
 from dfs.cli.context import Cli
 from dfs.cli.group import cli
-from dfs.errors import InvalidArgument, LimitExceeded, NotADirectory, NotFound, ReadOnly, Unsupported
+from dfs.errors import InvalidArgument, LimitExceeded, NotADirectory, NotFound, ReadOnly
 from dfs.health.checks.schedules import check_schedules
 from dfs.health.codes import Level
 from dfs.health.observation import Observation
@@ -17,7 +17,6 @@ from dfs.master.admin.export import export_lines, load_export
 from dfs.master.files import schedules
 from dfs.master.state.handlers import schedule_commands, snapshot_commands
 from dfs.master.state.handlers.schedule_commands import due_schedules, list_schedules
-from dfs.master.state.levels import LEVEL_INTERVALS
 from dfs.net import messages as m
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.in_process.cluster import MemoryCluster
@@ -257,16 +256,6 @@ def test_request_of_released_clients_neither_changes_nor_returns_an_interval_sch
     world.snapshots.set_schedule("/d", every_s=300, keep=2, daily=1)
     assert not world.snapshots._change(lambda call: m.SetSchedule(call, "/d", 0, 0, 0), m.ListSchedulesReply).entries
     assert [one.period for one in world.snapshots.schedules()] == ["every-5m"]
-
-
-def test_only_interval_schedules_wait_for_their_feature_level(tmp_path, monkeypatch):
-    monkeypatch.setattr("dfs.master.admin.upgrade.LEVEL", LEVEL_INTERVALS - 1)
-    with MemoryCluster(tmp_path) as cluster, cluster.client() as client:
-        with pytest.raises(Unsupported, match="finish-upgrade"):
-            client.snapshots.set_schedule("/", every_s=300, keep=2, hourly=1)
-        client.snapshots.set_schedule("/", daily=1)
-        assert [one.period for one in client.snapshots.remove_schedule("/")] == ["daily"]
-        assert not [*client.snapshots.schedules()]
 
 
 @pytest.mark.parametrize(("period", "minutes"), [("every-1m", 2), ("every-5m", 5), ("every-6h", 10), ("daily", 10)])

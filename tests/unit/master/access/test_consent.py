@@ -9,8 +9,8 @@ from dfs.master.state.levels import LEVEL_VERSIONS
 from dfs.master.state.versions.roots import SETTINGS_XATTR, history_of
 from dfs.net import messages as m
 from dfs.net.stamps import LockMode, VersionLock
-from tests.support.in_process.commands import Dfs, cluster_at_level
 from tests.support.in_process.keys import ALL, World, content
+from tests.support.in_process.single_master import Master
 
 ENABLED, COMPLIANCE = m.VersioningState.ENABLED, LockMode.COMPLIANCE
 ALLOWED, DENIED = ["ok"] * 4, ["access_denied"] * 4
@@ -104,10 +104,8 @@ def test_consent_is_checked_after_a_concurrent_rename(world):
     assert world.run(together())[-1].code == "access_denied"
 
 
-def test_feature_level_6_stores_the_settings_as_release_0_6_does(tmp_path):
-    with cluster_at_level(tmp_path, LEVEL_VERSIONS) as cluster, cluster.client() as client:
-        client.put(b"x", "/f")  # an empty cluster reports the newest level
-        client.versioning.set("/", ENABLED, allow_compliance_days=0)
-        assert "finish-upgrade" in Dfs(client).error("versions", "set", "/", "--allow-compliance", "1d")
-        xattrs = history_of(cluster.masters[0].state.parts.find("/")).attributes.xattrs
-        assert xattrs == ((SETTINGS_XATTR, msgspec.msgpack.encode([1, 0, 0, False, [0, 0, 0]])),)
+def test_feature_level_6_stores_the_settings_as_release_0_6_does():
+    master = Master(LEVEL_VERSIONS)
+    master.do(m.SetVersioning, "/", ENABLED, allow_compliance_days=0)
+    xattrs = history_of(master.state.parts.find("/")).attributes.xattrs
+    assert xattrs == ((SETTINGS_XATTR, msgspec.msgpack.encode([1, 0, 0, False, [0, 0, 0]])),)

@@ -123,7 +123,6 @@ def key_request(rng: random.Random, step: int) -> tuple[Any, ...]:
             (m.ListObjects, rng.choice(INSIDE), rng.randint(0, 2), "", rng.choice(["", "../database/"])),
             (m.DeleteMany, (m.DeletedEntry(rng.choice(INSIDE), 0, rng.random() < 0.5),), rng.randint(0, 2)),
             (m.GetClusterStatus,),
-            (m.FindFiles, tuple(m.SeenFile(rng.choice(INSIDE + OUTSIDE), (number(),)) for _ in range(20))),
             (m.GetLock, HOLDER, lock(number())),
             (m.LockFile, HOLDER, lock(number()), True),
             (m.ListLocks, HOLDER),
@@ -148,7 +147,7 @@ def comparable(reply: m.Message) -> object:
         return reply.status, [extent.content for extent in reply.extents]
     if isinstance(reply, m.LocateManyReply):
         return reply.files, [chunk.content for chunk in reply.chunks]
-    return msgspec.structs.replace(reply, as_of_us=0) if isinstance(reply, m.FindFilesReply) else reply
+    return reply
 
 
 @pytest.mark.parametrize("seed", range(12))
@@ -253,7 +252,6 @@ def test_hard_link_shows_only_the_name_inside(world: World) -> None:
     admin.do(m.Link, "/secret/name", "/data/shared")
     admin.do(m.SetQuota, "/secret", stored_size=5)
     assert user.do(m.Stat, at_inode(inode)).path == "/data/shared"
-    assert user.do(m.FindFiles, (m.SeenFile("/secret/name", (inode,)),)).paths == ("/data/shared",)
     refused = user.send(m.AppendExtents, "/data/shared", *content())
     assert refused.code == "quota_exceeded"
     assert "secret" not in repr(refused)
@@ -302,9 +300,7 @@ def test_deleted_open_file_stays_with_its_key(world: World) -> None:
     user.do(m.Delete, "/data/f", skip_trash=True)
     for inode in inodes:
         user.do(m.AppendExtents, at_inode(inode), *content())
-        assert user.do(m.FindFiles, (m.SeenFile("/data/f", (inode,)),)).paths == ("",)
         assert other.send(m.Link, at_inode(inode), "/other/stolen").details == {"stale": "yes"}
-        assert other.do(m.FindFiles, (m.SeenFile("/data/f", (inode,)),)).paths == (None,)
     assert authorize_caller(world.state.parts, m.KeepOpen(inodes), other.caller).inodes == ()
     assert authorize_caller(world.state.parts, m.KeepOpen(inodes), user.caller).inodes == inodes
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from dfs.errors import AuthenticationFailed, Overloaded, Unsupported
+from dfs.errors import AuthenticationFailed, Overloaded
 from dfs.master import proposals
 from dfs.master.access import audit
 from dfs.master.access import control as access_control
@@ -19,8 +19,7 @@ from dfs.master.raft_state import MasterState
 from dfs.master.state.access import authorization
 from dfs.master.state.access.authorization import authorize_caller
 from dfs.master.state.clients import keys, locks, sessions
-from dfs.master.state.commands import BeginTail, CommitTail, RaiseLevel, RecordRollback, as_caller
-from dfs.master.state.operations.levels import require_level
+from dfs.master.state.commands import BeginTail, CommitTail, RecordRollback, as_caller
 from dfs.master.state.queries.listings import stat_path
 from dfs.net import messages as m
 from dfs.net.parts import AppenderState, CallId, FileLock
@@ -234,13 +233,6 @@ def test_log_checkpoint_and_export_give_the_same_state() -> None:
         for state in (replayed, loaded, imported):
             state.check_invariants()
             assert list(state.dump()) == dump
-
-
-def test_keys_need_feature_level_3() -> None:
-    state = MasterState()
-    state.apply(1, RaiseLevel(2))
-    with pytest.raises(Unsupported, match="finish-upgrade"):
-        require_level(state.level, m.CreateKey(CallId(SessionId(HOLDER), 1, 1), HOLDER, "k", "/", ALL))
 
 
 # --- one key at its limits blocks no other

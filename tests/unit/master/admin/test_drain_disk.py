@@ -7,10 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from dfs.master.state.levels import LEVEL_DISKS
 from dfs.testing.replicas import put
 from tests.support.in_process.backups import BackupCluster
-from tests.support.in_process.commands import Dfs, cluster_at_level
+from tests.support.in_process.commands import Dfs
 from tests.support.in_process.draining import DrainingServer
 
 
@@ -63,8 +62,3 @@ def test_drain_without_room_is_refused_unless_another_server_can_take_the_chunks
         cluster.free.clear()
         cluster.pass_time(0)
         assert b"the rest to other servers" in dfs(*command)
-
-
-def test_drain_waits_for_the_end_of_an_upgrade(tmp_path: Path) -> None:
-    with cluster_at_level(tmp_path, LEVEL_DISKS - 1) as cluster, cluster.client() as client:
-        assert "finish-upgrade" in Dfs(client).error("admin", "drain-disk", "c1", "/disk1/dfs")

@@ -11,14 +11,11 @@ from click.testing import CliRunner
 from dfs.cli.context import Cli
 from dfs.cli.group import cli
 from dfs.client import DfsClient
-from dfs.errors import AuthenticationFailed, Conflict, InvalidArgument, Unsupported
+from dfs.errors import AuthenticationFailed, Conflict, InvalidArgument
 from dfs.master.admin.export import export_lines, load_export
 from dfs.master.cluster_clock import ALONE_AFTER_S
 from dfs.master.housekeeping import OptionsTask, TrashTask
-from dfs.master.raft_state import MasterState
-from dfs.master.state.commands import RaiseLevel, SetCalendar
-from dfs.master.state.levels import LEVEL_CLOCK_RESET
-from dfs.master.state.operations.levels import require_level
+from dfs.master.state.commands import SetCalendar
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.net.parts import NewChunk, NewExtent
@@ -105,13 +102,6 @@ def test_repeated_command_resets_once(cluster: BackupCluster) -> None:
     for _ in range(2):
         cluster.run(cluster.leader.leadership.propose_or_raise(SetCalendar(cluster.clock.wall_ms())))
     assert cluster.leader.state.parts.calendar_ms == cluster.clock.wall_ms()
-
-
-def test_reset_needs_its_feature_level() -> None:
-    state = MasterState()
-    state.apply(1, RaiseLevel(LEVEL_CLOCK_RESET - 1))
-    with pytest.raises(Unsupported, match="finish-upgrade"):
-        require_level(state.level, SetCalendar(1))
 
 
 def test_reset_is_refused_while_a_clock_disagrees(

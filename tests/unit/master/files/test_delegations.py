@@ -7,15 +7,13 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from dfs.errors import Unsupported
 from dfs.master.admin.export import export_lines, import_pieces
 from dfs.master.files import recalls
 from dfs.master.raft_state import MasterState
-from dfs.master.state.commands import ExpireLocks, RaiseLevel, RevokeDelegations
-from dfs.master.state.operations.levels import require_level
+from dfs.master.state.commands import ExpireLocks, RevokeDelegations
 from dfs.net import messages as m
 from dfs.net.lock_ranges import LockKey
-from dfs.net.parts import LOCK_END, CallId, FileLock
+from dfs.net.parts import LOCK_END, FileLock
 from tests.support.in_process.keys import User, World
 
 DELEGATE, HOLDER, OTHER = b"d" * 16, b"h" * 16, b"o" * 16
@@ -170,14 +168,3 @@ def test_delegation_survives_a_checkpoint_and_an_export(file: Delegated) -> None
         loaded.load(pieces)
         loaded.check_invariants()
         assert loaded.parts.locks.delegation(key) == state.parts.locks.delegation(key) is not None
-
-
-def test_delegations_need_level_3() -> None:
-    state, call = MasterState(), CallId(b"s" * 16, 1, 1)
-    state.apply(1, RaiseLevel(2))
-    for command in (
-        m.AcquireDelegation(call, DELEGATE, m.Delegation(1, False, 1), True),
-        m.MakeDirectory(replace(call, fence=DELEGATE), "/d"),
-    ):
-        with pytest.raises(Unsupported):
-            require_level(state.level, command)

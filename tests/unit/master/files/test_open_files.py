@@ -5,11 +5,9 @@ import functools
 
 import pytest
 
-from dfs.errors import Conflict, LimitExceeded, Unsupported
+from dfs.errors import Conflict, LimitExceeded
 from dfs.master.housekeeping import LocksTask, TrashTask
 from dfs.master.state.commands import RaiseLevel
-from dfs.master.state.levels import LEVEL_ATTRIBUTES
-from dfs.master.state.old_formats import index_build
 from dfs.master.state.tree import restore
 from dfs.net import messages as m
 from dfs.net.parts import HeldTail, NewAttributes, PackedFile
@@ -29,14 +27,14 @@ def in_loop(test):
 class Cluster:
     """Three masters and one chunk server, which accepts every request about a tail."""
 
-    async def start(self, level=LEVEL):
+    async def start(self):
         self.trio = await MasterTrio(replication=1).start()
         self.server = FakeChunkServer(self.trio, 1)
         await self.server.join()
         self.leader, self.state = self.trio.leader, self.trio.leader.state
         self.leader.tails.calls.ask = self._answer
         self.before_answer = {}  # message type -> a coroutine function that runs once while that request is in flight
-        await self.leader.leadership.propose_or_raise(RaiseLevel(level))
+        await self.leader.leadership.propose_or_raise(RaiseLevel(LEVEL))
         return self
 
     async def _answer(self, _address, message, _reply, _timeout_s):
@@ -61,15 +59,9 @@ class Cluster:
 
 
 @in_loop
-async def test_keep_open_is_unsupported_until_index_is_built(monkeypatch):
-    monkeypatch.setattr(index_build, "STEP_MAX", 1)
-    cluster = await Cluster().start(LEVEL_ATTRIBUTES)
-    await cluster.do(m.MakeDirectory, "/d" * 50, True)
-    assert isinstance(await cluster.trio.refused(m.KeepOpen()), Unsupported)
-    await cluster.leader.leadership.propose_or_raise(RaiseLevel(LEVEL))
-    assert isinstance(await cluster.trio.refused(m.KeepOpen()), Unsupported)
-    await TrashTask(cluster.state, cluster.leader.leadership, cluster.trio.clock).run_once()
-    assert await cluster.trio.ask(m.KeepOpen()) == m.Done(), "one run of the task finishes the build"
+async def test_keep_open_has_a_limit():
+    cluster = await Cluster().start()
+    assert await cluster.trio.ask(m.KeepOpen((2,) * m.OPEN_INODES_MAX)) == m.Done()
     assert isinstance(await cluster.trio.refused(m.KeepOpen((2,) * (m.OPEN_INODES_MAX + 1))), LimitExceeded)
 
 
@@ -207,13 +199,12 @@ async def test_seal_uses_time_of_last_record_if_it_was_reported(level, reported,
 # --- times
 
 
-@pytest.mark.parametrize("level", [LEVEL_ATTRIBUTES, LEVEL])
 @in_loop
-async def test_nanoseconds_and_write_times_are_dropped_before_level_3(level):
-    cluster = await Cluster().start(level)
-    new, is_kept = NewAttributes(mtime_us=5, mtime_rest_ns=999), level == LEVEL
+async def test_nanoseconds_and_write_times_are_kept():
+    cluster = await Cluster().start()
+    new = NewAttributes(mtime_us=5, mtime_rest_ns=999)
     await cluster.do(m.CreateFile, "/created", new)
     await cluster.do(m.CommitMany, (), (PackedFile("/packed", (), attributes=new),), 1)
     for path in ("/created", "/packed"):
-        assert (await cluster.stat(path)).mtime_ns == (5999 if is_kept else 5000)
-    assert ((await cluster.do(m.Truncate, "/created", 3, mtime_ns=7001)).mtime_ns == 7001) == is_kept
+        assert (await cluster.stat(path)).mtime_ns == 5999
+    assert (await cluster.do(m.Truncate, "/created", 3, mtime_ns=7001)).mtime_ns == 7001

@@ -38,11 +38,10 @@ class Scene:
         self._tasks: dict[str, WritersTask] = {}
         self._ordered: set[ChunkHandle] = set()
 
-    async def start(self, *, level: int = LEVEL) -> Scene:
+    async def start(self) -> Scene:
         await self.trio.start()
         await self.server.join()
-        if level == LEVEL:
-            await self.trio.leader.leadership.propose_or_raise(RaiseLevel(LEVEL))
+        await self.trio.leader.leadership.propose_or_raise(RaiseLevel(LEVEL))
         await self.tick()
         return self
 
@@ -202,13 +201,12 @@ def test_wall_clock_jump_expires_no_writer() -> None:
     run(test())
 
 
-@pytest.mark.parametrize(("level", "is_kept"), [(1, True), (LEVEL, False)], ids=["old masters", "an old client"])
-def test_chunks_without_a_writer_keep_the_old_grace(level: int, is_kept: bool) -> None:
+def test_chunks_without_a_writer_keep_the_old_grace() -> None:
     async def test() -> None:
-        scene = await Scene().start(level=level)
-        reply = await scene.trio.expect(AllocateReply, Allocate(1, is_kept=is_kept))
+        scene = await Scene().start()
+        reply = await scene.trio.expect(AllocateReply, Allocate(1, is_kept=False))
         assert reply.keep_within_s == 0
-        (first,) = await scene.written(is_kept=is_kept)
+        (first,) = await scene.written(is_kept=False)
         await scene.trio.ask(AbandonWrites(first))
         await scene.wait(2 * KEEP_WITHIN_S)
         assert await scene.ordered_deletions() == set()

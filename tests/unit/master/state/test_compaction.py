@@ -10,7 +10,7 @@ from dfs.master.compaction.survey import Survey
 from dfs.master.state.commands import BeginTail, CommitTail, ForgetGarbage, HoldFile
 from dfs.master.state.content import extents
 from dfs.master.state.file_extents import extents_in
-from dfs.master.state.handlers.legacy import hold_commands
+from dfs.master.state.handlers import hold_commands
 from dfs.master.state.handlers.relocation import RelocateExtents
 from dfs.master.state.queries.files import regular_file
 from dfs.master.state.queries.listings import list_tree
@@ -225,25 +225,29 @@ def test_a_released_chunk_is_not_used_again(monkeypatch):
     assert regular_file(world.state.parts, "/b").extents == before
 
 
-def test_hold_covers_record_appends_and_shared_chunks_but_not_a_changed_file(monkeypatch):
+def test_stored_relocation_skips_a_held_file_until_it_changes_other_than_by_record_appends(monkeypatch):
+    def is_moved():
+        (job,) = world.plan()
+        chunk = world.chunk(b"".join(world.data[s.handle][s.offset : s.offset + s.length] for s in job.sources))
+        return bool(world.apply(RelocateExtents(chunk, True, job.sources, job.batches[0], is_background=True)).changed)
+
     world = World(reloads=True)
-    world.options = Options(MIB, frozenset(SERVERS), is_background=True)
-    world.put("/log", 1000)
-    status = world.do(m.Truncate, "/log", 100)
-    world.do(m.Copy, "/log", "/copy", False, False)
+    world.put("/log", 100_000)
+    status = world.do(m.Truncate, "/log", 10_000)
     world.apply(HoldFile(status.inode, status.version, 5000))
     tail = world.chunk(b"record")
     world.apply(BeginTail("/log", status.inode, status.version, tail.handle, SERVERS, MIB))
     world.apply(CommitTail("/log", tail.handle, tail.length, tail.crc, SERVERS, (), ()))
-    assert (world.stat("/log").size, world.plan()) == (106, [])
-    world.write("/log", 0, 1)
-    assert world.plan()
+    assert not is_moved()
+    world.do(m.Truncate, "/log", 1000)
+    assert is_moved()
+    world.do(m.Truncate, "/log", 100)
     monkeypatch.setattr(hold_commands, "HOLDS_MAX", 1)
     world.apply(HoldFile(999, 1, 6000))
-    assert not world.plan(), "a full table holds every file"
+    assert not is_moved(), "a full table holds every file"
     world.now_ms = 6000
     world.apply(HoldFile(999, 1, 7000))
-    assert (len(world.state.parts.holds), bool(world.plan())) == (1, True)
+    assert (len(world.state.parts.holds), is_moved()) == (1, True)
 
 
 def test_unreadable_chunks_are_left_alone():

@@ -2,11 +2,9 @@
 
 import pytest
 
-from dfs import errors
-from dfs.master.state.operations.levels import require_level
 from dfs.net import messages as m
-from dfs.net.parts import CallId, NewAttributes
-from tests.support.in_process.single_master import SESSION, Master
+from dfs.net.parts import NewAttributes
+from tests.support.in_process.single_master import Master
 
 NEVER_US = 2**62
 
@@ -56,8 +54,3 @@ def test_nothing_is_deleted_without_the_rules_of_its_root(master):
     assert master.error(m.ExpireObjects, (inside, outside), 1, b"rules") == "conflict"
     assert master.error(m.ExpireObjects, (m.ExpiredEntry("/b", 0, True),), 1, b"rules") == "invalid_argument"
     assert master.stat("/").file_count == 2
-
-
-def test_it_needs_feature_level_4():
-    with pytest.raises(errors.Unsupported):
-        require_level(3, m.ExpireObjects(CallId(SESSION, 1, 1), (), 1, b""))

@@ -9,14 +9,13 @@ from hypothesis import strategies as st
 from dfs import errors
 from dfs.client.objects import ObjectTree
 from dfs.master.state import file_extents
-from dfs.master.state.operations.levels import require_level
 from dfs.master.state.queries import object_listing
 from dfs.master.state.queries.files import regular_file
 from dfs.master.state.queries.listings import list_directory
 from dfs.master.state.queries.object_listing import list_objects
 from dfs.net import messages as m
-from dfs.net.parts import CONTENT_XATTRS, CallId, NewAttributes
-from tests.support.in_process.single_master import SESSION, Master
+from dfs.net.parts import CONTENT_XATTRS, NewAttributes
+from tests.support.in_process.single_master import Master
 
 TAG = CONTENT_XATTRS + "tag"
 TAGGED = NewAttributes(xattrs=((TAG, b"1"), ("system.other", b"2")))
@@ -247,8 +246,6 @@ def test_level_2_keeps_its_behaviour():
     master.put("/f", attributes=TAGGED)
     master.put("/f")
     assert TAG in dict(master.append("/f", 1).xattrs)
-    with pytest.raises(errors.Unsupported):
-        require_level(master.state.level, m.CommitFile(CallId(SESSION, 1, 1), "/f", (), (), 1, root_depth=0))
 
 
 def test_compose_counts_the_removed_parts_against_the_quota(master):

@@ -4,15 +4,13 @@ import stat
 
 import pytest
 
-from dfs.errors import Unsupported
 from dfs.master.state.handlers import tree_steps
-from dfs.master.state.operations.levels import require_level
 from dfs.master.state.queries.listings import stat_path
 from dfs.net import messages as m
-from dfs.net.parts import CallId, NewAttributes
+from dfs.net.parts import NewAttributes
 from dfs.rules.upload_names import UPLOADS
 from tests.support.in_process.keys import World
-from tests.support.in_process.single_master import SESSION, Master
+from tests.support.in_process.single_master import Master
 
 OLD = NewAttributes(mtime_us=5, mtime_rest_ns=7)
 
@@ -110,14 +108,6 @@ def test_every_command_is_bounded(monkeypatch):
     assert master.do(m.CopyStep, "/t", "/c", 0, "", True, (("d/a",), ("z",))).has_more
     monkeypatch.setattr(tree_steps, "SUBTREE_EXTENTS_MAX", 0)
     assert master.error(m.CopyStep, "/t", "/c", 0, "", True, (("z",),)) == "limit_exceeded"
-
-
-def test_the_new_fields_are_refused_below_feature_level_6():
-    call = CallId(SESSION, 1, 1)
-    step = m.CopyStep(call, "/a", "/b", 0, preserve=True), m.CopyStep(call, "/a", "/b", 0, links=(("f",),))
-    for command in (m.Copy(call, "/a", "/b", preserve=True), *step):
-        with pytest.raises(Unsupported):
-            require_level(5, command)
 
 
 @both_ways

@@ -5,11 +5,9 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from dfs.errors import Unsupported
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import ExpireTrash, PinInodes, PutServer, RaiseLevel, SetOptions
 from dfs.master.state.handlers import tree_steps
-from dfs.master.state.operations.levels import require_level
 from dfs.master.state.tree import nodes
 from dfs.master.state.tree.namespace import files_below, walk
 from dfs.net import messages as m
@@ -185,8 +183,3 @@ def test_quota_applies_only_to_a_live_hard_link(masters: Masters) -> None:
     first = masters.do(m.RaiseRetainedStep, "/", 3)
     assert (first.file_count, first.has_more) == (1, True)
     assert masters.send(m.RaiseRetainedStep, "/", 3, first.after).code == "quota_exceeded"
-
-
-def test_command_is_not_proposed_below_level_6() -> None:
-    with pytest.raises(Unsupported):
-        require_level(5, m.RaiseRetainedStep(CallId(SessionId(b"s" * 16), 1, 1), "/", 3))

@@ -6,8 +6,6 @@ import pytest
 
 from dfs import errors
 from dfs.master.state import parts
-from dfs.master.state.levels import LEVEL_WHITEOUTS
-from dfs.master.state.operations.levels import require_level
 from dfs.net import messages as m
 from dfs.net.parts import DEVICE_XATTR, CallId, NewAttributes
 from tests.support.in_process.keys import ALL, World
@@ -62,13 +60,6 @@ def test_whiteout_needs_room_and_a_valid_owner(monkeypatch):
     monkeypatch.setattr(parts, "NODES_MAX", master.state.parts.node_count)
     assert master.error(m.Rename, "/d/b", "/c", whiteout=OWNER) == errors.LimitExceeded.code
     assert master.stat("/d/b").size == 10
-
-
-def test_leader_refuses_a_whiteout_that_older_masters_would_ignore():
-    command = m.Rename(CallId(SESSION, 1, 1), "/a", "/b", whiteout=(0, 0))
-    require_level(Master(LEVEL_WHITEOUTS).state.level, command)
-    with pytest.raises(errors.Unsupported):
-        require_level(Master(LEVEL_WHITEOUTS - 1).state.level, command)
 
 
 def test_key_may_create_and_copy_whiteouts_but_no_other_device():

@@ -15,7 +15,6 @@ from dfs.master.state.levels import LEVEL_ATTRIBUTES
 from dfs.master.state.operations.request_paths import followed
 from dfs.master.state.queries.files import contents_of
 from dfs.master.state.queries.listings import list_quotas, list_tree
-from dfs.master.state.queries.open_files import find_files
 from dfs.master.state.queries.space import space_status
 from dfs.master.state.tree import inodes
 from dfs.net import messages as m
@@ -329,7 +328,6 @@ def test_migration_retires_a_duplicate_inode():
     master.apply(RaiseLevel(LEVEL))
     assert len({inode, master.stat("/d/f").inode, master.stat("/d/g").inode}) == 3
     assert master.error(m.Truncate, at_inode(inode), 0) == Conflict.code
-    assert find_files(master.state.parts, m.FindFiles((m.SeenFile("/d/g", (inode,)),))).paths == (None,)
 
 
 OPERATIONS = (

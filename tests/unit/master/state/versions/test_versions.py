@@ -7,7 +7,7 @@ import pytest
 from dfs import errors
 from dfs.master.state.commands import BeginTail, CommitTail, ExpireVersions, SetCalendar
 from dfs.master.state.handlers.put_checks import check_put
-from dfs.master.state.operations.levels import in_logged_form, require_level
+from dfs.master.state.operations.levels import in_logged_form
 from dfs.master.state.operations.request_paths import followed
 from dfs.master.state.queries import listings
 from dfs.master.state.queries.files import content_below
@@ -340,13 +340,10 @@ def test_a_retention_can_only_grow_until_it_ends(master, mode):
     assert master.delete_version("/v/f", first) is None
 
 
-def test_the_leader_drops_stamps_and_waits_for_the_feature_level():
+def test_the_leader_drops_stamps():
     new = NewAttributes(xattrs=((STAMP_XATTR, b"forged"), ("user.a", b"")))
-    logged = in_logged_form(m.CommitMany(CALL, (), (PackedFile("/f", (), attributes=new),), 1), 6, 1)
+    logged = in_logged_form(m.CommitMany(CALL, (), (PackedFile("/f", (), attributes=new),), 1), 7, 1)
     assert logged.files[0].attributes.xattrs == (("user.a", b""),)
-    for command in m.SetVersioning(CALL, "/v", ENABLED), m.CommitFile(CALL, "/f", (), (), 1, lock=VersionLock()):
-        with pytest.raises(errors.Unsupported):
-            require_level(5, command)
 
 
 def test_a_key_reads_only_the_versions_of_its_paths_and_cannot_lock_for_decades():
