@@ -9,19 +9,14 @@ from dfs.mount.options import MountOptions
 from dfs.net.key_file import KeyFile
 from dfs.net.messages import KeyRecord, KeyRights
 from dfs.net.parts import FileStatus, NewAttributes
-from dfs.rules.feature_level import LEVEL_EFFECTS, LEVEL_FIRST
 
 
-def options_for(key: KeyRecord, options: MountOptions, level: int = LEVEL_FIRST) -> MountOptions:
-    """Return the options for mounting with a key; raise `AccessDenied` unless it may read and list.
-
-    `level` is the cluster's feature level, which decides whether the append right can store a file.
-    """
+def options_for(key: KeyRecord, options: MountOptions) -> MountOptions:
+    """Return the options for mounting with a key; raise `AccessDenied` unless it may read and list."""
     if missing := (KeyRights.READ | KeyRights.LIST) & ~key.rights:
         names = " and ".join(KeyRights(missing).names)
         raise AccessDenied(f"a mount needs the rights read and list, but access key {key.name!r} lacks {names}")
-    needed = KeyRights.APPEND if level >= LEVEL_EFFECTS else KeyRights.WRITE
-    is_read_only = options.is_read_only or not key.rights & needed
+    is_read_only = options.is_read_only or not key.rights & KeyRights.APPEND
     return replace(unshared(options), is_read_only=is_read_only)
 
 

@@ -55,7 +55,7 @@ from dfs.mount.remote.client import MountClient
 from dfs.mount.server import TICK_S, Server, begin, notify
 from dfs.mount.startup import HeldRequests
 from dfs.mount.supervisor import RESTART_SIGNAL, TRIAL, UNSENT_STATUS, Held, Supervisor, new_held, python
-from dfs.mount.task import Task as Task  # noqa: PLC0414 - earlier releases define it here
+from dfs.mount.task import Task
 from dfs.runtime.log import configure, get_logger
 from dfs.system.signals import handled
 
@@ -191,7 +191,7 @@ def _wait_for_cluster(client: MountClient, *, is_patient: bool, waiting: Callabl
     logged_s: float | None = None
     while True:
         try:
-            client.require_attributes()
+            client.cluster_status()
         except _TRANSIENT as error:
             if not is_patient:
                 raise
@@ -254,7 +254,7 @@ def _serve(
         def connect() -> MountOptions:
             prepare(client, task)
             if task.access.uses_key:
-                return options_for(client.keys.own(), options, client.cluster_status().level)
+                return options_for(client.keys.own(), options)
             return options
 
         more = (k.LOCKS if options.has_locks else k.NOTHING) | (k.Feature.ALLOW_IDMAP if held.is_hosted else k.NOTHING)

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import Final
 
-from dfs.errors import DfsError, Unsupported
+from dfs.errors import DfsError
 from dfs.mount.cache.interest import Interest
 from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.cache.sweep import Sweeper
@@ -138,7 +138,7 @@ class ChangeFeed:
                 try:
                     if self.poll():
                         self._has_ended.wait(UNAFFECTED_PAUSE_S)
-                except DfsError as error:  # includes masters of a release without the feed
+                except DfsError as error:
                     self._disconnect(error.message)
                     self._has_ended.wait(RETRY_S)
         except Exception:
@@ -186,8 +186,6 @@ class ChangeFeed:
         return is_unrelated
 
     def _needs_new_watch(self, *, is_unrelated: bool) -> bool:
-        if not self._client.adapter.has_inodes:
-            return False
         if self._watched_s == -math.inf or (is_unrelated and time.monotonic() - self._watched_s >= REWATCH_S):
             return True
         interest = self._nodes.freshness.interest
@@ -199,16 +197,11 @@ class ChangeFeed:
             with self._lock:
                 if not self._feed:
                     return
-                previous, self._watched_s = self._nodes.freshness.interest, time.monotonic()
-                interest = previous or Interest(self._feed, self._last, self._has_pending.set)
+                self._watched_s = time.monotonic()
+                interest = self._nodes.freshness.interest or Interest(self._feed, self._last, self._has_pending.set)
                 inodes = self._nodes.reset_interest(interest)
-            try:
-                reply = self._client.watch_inodes(interest.feed, 0, interest.watch, inodes, TIMEOUT_S, is_new=True)
-                interest.watch = reply.watch
-            except Unsupported:  # a leader of an earlier release reports all changes
-                if previous is not None:
-                    raise
-                self._nodes.freshness.interest = None
+            reply = self._client.watch_inodes(interest.feed, 0, interest.watch, inodes, TIMEOUT_S, is_new=True)
+            interest.watch = reply.watch
 
     def register(self) -> bool:
         """Add the newly cached inodes to the watch, and invalidate those that have changed. Return whether any has."""
@@ -254,11 +247,11 @@ class ChangeFeed:
 
     def _changed(self, directory_inode: int, name: str, inode: int) -> Iterator[tuple[int, Notification]]:
         """Discard the daemon's caches for one change, and yield the kernel's invalidations with their queues."""
-        for node in self._nodes.changed_remotely(inode) if inode else ():
+        if inode and (node := self._nodes.changed_remotely(inode)) is not None:
             if name:
                 node.unnamed_s = min(node.unnamed_s, time.monotonic())
             yield (node.parent or node).id, k.invalidate_inode(node.id, with_pages=False)
-        for directory in self._nodes.changed_remotely(directory_inode) if directory_inode else ():
+        if directory_inode and (directory := self._nodes.changed_remotely(directory_inode)) is not None:
             yield directory.id, k.invalidate_inode(directory.id, with_pages=True)  # its cached listing
             if not name:  # any of its entries may change without a further report
                 yield from self._everything_in(directory, time.monotonic() - TRACKED_VALID_S - REPEAT_S)

@@ -7,8 +7,6 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from typing import Final
 
-from msgspec.structs import replace
-
 from dfs.errors import DfsError, InvalidArgument, NotFound
 from dfs.mount.access_key import OwnerMap
 from dfs.mount.cache.eviction import Evictor
@@ -103,12 +101,9 @@ class Filesystem:
         self._calls, self.waits = handover.calls, client.waits
         self.waits.is_hard = info.is_hard
         self._nodes = Nodes(info.root, handover, is_successor=inherited is not None)
-        client.adapter.attach(
-            self._nodes, lambda: handover.save_mount_info(replace(info, has_inodes=True)), has_inodes=info.has_inodes
-        )
         if inherited is None:
             handover.save_mount_info(info)
-            client.adapter.keep_open()
+            client.keep_open((), client.core.timeout_s)
         self._ctimes = client.ctimes
         self._ctimes.attach(self._nodes)
         self._contents: dict[Node, Content] = {}
@@ -146,7 +141,7 @@ class Filesystem:
         )
         self._holder = DelegatingHolder(client, handover, self._files)  # before any commit, which may need its token
         self._unanswered = self._restore_handles(handover)
-        self._lease = OpenFileLease(client.adapter, handover.lease_id(), self._open_nodes, self._nodes.unlinked)
+        self._lease = OpenFileLease(client, handover.lease_id(), self._open_nodes, self._nodes.unlinked)
         self._lease.start(is_renewed=inherited is None)
         if k.Feature.HAS_EXPIRE_ONLY in features:
             if inherited is None:  # a successor does not wait for the cluster
@@ -221,7 +216,7 @@ class Filesystem:
                 continue
             handles[record.extra] = record.key
             if note.status is None:
-                self._directories.restore(node, record, note)
+                self._directories.restore(node, record)
             else:
                 files.append((node, record, note))
         self._files.restore(files)
@@ -339,5 +334,11 @@ def _describe(client: MountClient, path: str, features: k.Feature, *, is_hard: b
     status = client.cluster_status()
     is_hard = status.has_hard_mounts if is_hard is None else is_hard
     return MountNote(
-        root, status.chunk_size, features.value, owners=owners, is_append_only=is_append_only, is_hard=is_hard
+        root,
+        status.chunk_size,
+        features.value,
+        has_inodes=True,
+        owners=owners,
+        is_append_only=is_append_only,
+        is_hard=is_hard,
     )

@@ -93,7 +93,7 @@ def _wait_for_predecessor(saved: SavedState) -> None:
 
 
 def _prepare(client: MountClient, _task: Task) -> None:
-    client.require_attributes()
+    client.cluster_status()  # fails if the cluster cannot be used
     if any(earlier_mounts.retry()):
         log.warning("mount_earlier_changes_remain", directory=copies_directory().parent)
 

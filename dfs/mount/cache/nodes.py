@@ -1,14 +1,13 @@
 """The node table: the inodes that the kernel references, the names that it caches, and cached metadata.
 
 There is one node per cluster inode, however many names it has. Requests address a node by `Node.path`, which never
-changes. Names are tracked only to invalidate the kernel's dentries, and for `dfs.mount.legacy.path_adapter`.
+changes. Names are tracked only to invalidate the kernel's dentries, and for messages.
 
-Two kinds of nodes share their inode number with another file. A node in a snapshot is addressed by its path below the
-snapshot's directory. A *twin* is the second file with one inode number, which a restore can create before feature
-level 3; its path contains an alias that only the path adapter understands.
+A node in a snapshot shares its inode number with the live file, so it is addressed by its path below the snapshot's
+directory.
 
 File handles contain node IDs, so an ID never refers to two files, even across mounts. A *durable* ID derives from the
-inode number. The two kinds above, and all nodes before feature level 3, get a random ID that ends with the node.
+inode number. A node in a snapshot gets a random ID that ends with the node.
 """
 
 import itertools
@@ -29,7 +28,7 @@ from dfs.mount.cache.interest import ALWAYS, Interest
 from dfs.mount.cache.kernel_size import KernelSize
 from dfs.mount.fuse.barriers import Barriers
 from dfs.mount.fuse.protocol import ROOT
-from dfs.mount.handover.state import HandoverState, NodeNote, Orphan
+from dfs.mount.handover.state import HandoverState, NodeNote
 from dfs.mount.status import NO_REVISION, GrowingStatus, LastRecord, growing, is_growing, is_set_back
 from dfs.net.parts import FileStatus, Kind
 from dfs.runtime.clock import random_fraction
@@ -39,9 +38,10 @@ ABSENT_MAX: Final = 1000  # long-lived negative dentries per directory
 CACHED_MAX: Final = 10_000  # nodes with a cached status, about 500 bytes each
 YOUNG_S: Final = 5.0  # the longest life of a scratch file
 VACATED_MAX: Final = 4096  # remembered names whose next file replaces an earlier one
-RANDOM_BASE: Final = 1 << 60  # the lowest random node ID; earlier releases counted from 2
+RANDOM_BASE: Final = 1 << 60  # the lowest random node ID
 DURABLE_BASE: Final = 1 << 61  # a durable node ID is this plus the inode
-ALIAS_BASE: Final = 1 << 62  # a twin's path has this plus its node ID in place of the inode
+DURABLE_END: Final = 1 << 62
+NOWHERE: Final = paths.at_inode(DURABLE_END)  # a path that does not exist; requests for it fail with ESTALE
 
 # Shared by all nodes that need none of their own, and never modified:
 NO_ACLS: Final[dict[str, bytes]] = {}
@@ -51,7 +51,7 @@ _NO_NAMES: Final[dict[str, int]] = {}
 
 def durable_inode(node_id: int) -> int:
     """Return the inode of a durable node ID, and 0 for any other."""
-    return node_id - DURABLE_BASE if DURABLE_BASE < node_id < ALIAS_BASE else 0
+    return node_id - DURABLE_BASE if DURABLE_BASE < node_id < DURABLE_END else 0
 
 
 class Listing:
@@ -96,7 +96,6 @@ class Node:
         "changes",
         "children",
         "committed_revision",
-        "copy_inode",
         "created_s",
         "has_pages",
         "has_replaced",
@@ -120,7 +119,6 @@ class Node:
         "may_be_locked",
         "name",
         "no_xattrs_s",
-        "orphan",
         "paged_s",
         "pages_s",
         "parent",
@@ -129,7 +127,6 @@ class Node:
         "remote_change_s",
         "replied_s",
         "salt",
-        "seen",
         "slot",
         "touched_s",
         "unnamed_s",
@@ -188,10 +185,6 @@ class Node:
         self.lookup_s = 0.0  # the time of the last lookup in it,
         self.lookup_name = ""  # its name,
         self.lookup_run = 0  # and how many lookups before it were in ascending order
-        # For the path adapter
-        self.seen: tuple[str, tuple[int, ...]] | None = None  # its path and inodes, if they differ from its names
-        self.copy_inode = 0  # of the hidden copy that holds the content of a deleted open file
-        self.orphan: Orphan | None = None
 
     def may_be_cached(self) -> bool:
         """Return whether the kernel may cache the attributes, and so needs invalidations."""
@@ -245,14 +238,12 @@ class Nodes:
         """Restore the nodes of the previous daemon from `handover`, if there are any."""
         self.root = Node(ROOT, None, root.path, root.kind, root.inode)
         self.unlinked: set[Node] = set()  # removed by this mount and still referenced, as by an O_PATH descriptor
-        self.relocated: set[Node] = set()  # those with `seen` or `orphan`
         self.on_growth: Callable[[], None] = lambda: None  # called under the lock, when `entry_count` grows
         self._absent_count = 0
         self._handover = handover or HandoverState()
         self._lock = threading.Lock()
         self._nodes = {ROOT: self.root}
         self._by_inode: dict[int, Node] = {}
-        self._twins: dict[int, list[Node]] = {}  # by inode
         self._cached: dict[int, tuple[FileStatus, float]] = {}  # by node ID: a status, and when it was requested
         self._listed: dict[int, int] = {}  # by node ID, oldest first: the size of each cached listing
         self._listed_count = 0
@@ -279,8 +270,7 @@ class Nodes:
         for record, note in found:
             node = self._nodes[record.key] = Node(record.key, None, note.name, note.kind, note.inode)
             node.slot, node.references, node.salt, node.has_pages = record.slot, record.extra, note.salt, True
-            node.seen = note.seen or ((note.place, (note.inode,)) if note.place else None)
-            node.copy_inode, node.orphan, node.may_be_locked = note.copy_inode, note.orphan, True
+            node.may_be_locked = True
             node.kernel_size.forget()
             node.is_in_snapshot = bool(note.salt) or note.name == paths.SNAPSHOTS or self.root.is_in_snapshot
         for record, note in found:  # oldest first, so the latest claim to a name wins
@@ -288,14 +278,13 @@ class Nodes:
             for parent_id, name in (*note.aliases, (note.parent, note.name)):
                 if (parent := self._nodes.get(parent_id)) is not None and parent.kind is Kind.DIRECTORY:
                     self._link(parent, name, node)
-            if node.seen is not None or node.orphan is not None:
-                self.relocated.add(node)
-        for record, note in sorted(found, key=lambda item: (bool(item[1].path), not item[1].parent)):
-            if not (node := self._nodes[record.key]).is_in_snapshot:
-                self._index(node, is_twin=bool(note.path))
+            if note.path:
+                node.path = note.path
+            elif not node.is_in_snapshot:
+                self._index(node)
         for record, note in found:
-            if (node := self._nodes[record.key]).is_in_snapshot:
-                node.path = note.path or self._snapshot_path(node)
+            if (node := self._nodes[record.key]).is_in_snapshot and not note.path:
+                node.path = self._snapshot_path(node)
         for record, name in self._handover.absent():
             if (directory := self._nodes.get(record.key)) is None:
                 self._handover.records.drop([record.slot])
@@ -311,20 +300,20 @@ class Nodes:
             if not above.is_in_snapshot or above.id == ROOT:
                 return "/".join((above.path, *reversed(names)))
             names.append(above.name)
-        return paths.at_inode(ALIAS_BASE)
+        return NOWHERE
 
-    def _index(self, node: Node, *, is_twin: bool = False) -> None:
-        if is_twin or self._by_inode.setdefault(node.inode, node) is not node:
-            node.path = paths.at_inode(ALIAS_BASE + node.id)
-            self._twins.setdefault(node.inode, []).append(node)
+    def _index(self, node: Node) -> None:
+        """Make a node the one of its inode. The root can take the inode of another node, which then becomes stale."""
+        if (displaced := self._by_inode.get(node.inode)) is self.root:
+            node.path = NOWHERE
+            return
+        self._by_inode[node.inode] = node
+        if displaced is not None:
+            displaced.path = NOWHERE
 
     def _unindex(self, node: Node) -> None:
         if self._by_inode.get(node.inode) is node:
             del self._by_inode[node.inode]
-        elif node in (twins := self._twins.get(node.inode, [])):
-            twins.remove(node)
-            if not twins:
-                del self._twins[node.inode]
 
     def _save(self, node: Node) -> None:
         """Write a node to the handover state. The caller holds the lock."""
@@ -332,8 +321,7 @@ class Nodes:
             parent = 0 if node.parent is None else node.parent.id
             aliases = tuple([(directory.id, name) for directory, name in node.aliases]) if node.aliases else ()
             path = "" if self._by_inode.get(node.inode) is node else node.path
-            identity = parent, node.name, node.kind, node.inode, node.salt
-            note = NodeNote(*identity, "", node.seen, aliases, path, node.copy_inode, node.orphan)
+            note = NodeNote(parent, node.name, node.kind, node.inode, node.salt, aliases=aliases, path=path)
             node.slot = self._handover.save_node(node.id, node.references, note, node.slot)
 
     # --- finding nodes --------------------------------------------------------------------------------------
@@ -359,19 +347,13 @@ class Nodes:
         with self._lock:
             return list(self._nodes.values())
 
-    def by_number(self, number: int) -> Node | None:
-        """Return the node for the inode or alias in a request path."""
-        return self._nodes.get(number - ALIAS_BASE) if number >= ALIAS_BASE else self._by_inode.get(number)
+    def by_number(self, inode: int) -> Node | None:
+        """Return the node of an inode outside the snapshots."""
+        return self._by_inode.get(inode)
 
     def with_inode(self, inode: int) -> list[Node]:
-        """Return the node of an inode, and its twins."""
         node = self._by_inode.get(inode)
-        return [*([] if node is None else [node]), *self._twins.get(inode, ())]
-
-    @property
-    def is_regular(self) -> bool:
-        """Whether the masters understand the path of every node at feature level 3."""
-        return not self._twins and not self.relocated
+        return [] if node is None else [node]
 
     def is_uncached(self, node_id: int) -> bool:
         """Return whether the attributes of a node need no invalidation."""
@@ -390,32 +372,21 @@ class Nodes:
     # --- references -----------------------------------------------------------------------------------------
 
     def refer(
-        self,
-        parent: Node,
-        name: str,
-        status: FileStatus,
-        *,
-        is_unique: bool = True,
-        is_durable: bool = False,
-        asked_s: float = math.inf,
-        is_new: bool = False,
+        self, parent: Node, name: str, status: FileStatus, *, asked_s: float = math.inf, is_new: bool = False
     ) -> Node:
         """Return the node of an entry, and count one more reference by the kernel.
 
-        Unless `is_unique`, a node with the same inode under another name is a different file. `is_durable`: the
-        cluster's inode numbers are unique. `asked_s`: when `status` was requested; by default, now. `is_new`: this
-        mount has just created the inode.
+        `asked_s`: when `status` was requested; by default, now. `is_new`: this mount has just created the inode.
         """
         with self._lock:
             node = parent.children.get(name)
             if node is None or node.inode != status.inode or node.kind is not status.kind:
                 is_in_snapshot = parent.is_in_snapshot or name == paths.SNAPSHOTS
-                node = self._by_inode.get(status.inode) if is_unique and not is_in_snapshot else None
-                if node is None or node.copy_inode or node.orphan is not None:
-                    node = self._add(parent, name, status, is_in_snapshot=is_in_snapshot, is_durable=is_durable)
+                node = None if is_in_snapshot else self._by_inode.get(status.inode)
+                if node is None:
+                    node = self._add(parent, name, status, is_in_snapshot=is_in_snapshot)
                     self._watch(node, asked_s, is_new=is_new)
                 self._link(parent, name, node)
-                self._clear_seen(node)
                 node.references += 1
                 self._save(node)
             else:
@@ -431,7 +402,7 @@ class Nodes:
     def refer_by_inode(self, status: FileStatus, asked_s: float = math.inf) -> Node:
         """Return the node of an inode that was reached without a name, and count one more reference by the kernel."""
         with self._lock:
-            node = self._by_inode.get(status.inode) or self._add(None, "", status, is_durable=True)
+            node = self._by_inode.get(status.inode) or self._add(None, "", status)
             self._watch(node, asked_s)
             node.references += 1
             self._save(node)
@@ -440,17 +411,15 @@ class Nodes:
     def add_unnamed(self, directory: Node, status: FileStatus, asked_s: float = math.inf) -> Node:
         """Return a new node, with one reference, for a file that was created without a name."""
         with self._lock:
-            node = self._add(directory, "", status, is_durable=True)  # O_TMPFILE requires feature level 3
+            node = self._add(directory, "", status)
             self._watch(node, asked_s, is_new=True)
             node.references = 1
             self.unlinked.add(node)
             self._save(node)
             return node
 
-    def _add(
-        self, parent: Node | None, name: str, status: FileStatus, *, is_durable: bool, is_in_snapshot: bool = False
-    ) -> Node:
-        is_durable = is_durable and not is_in_snapshot and status.inode not in self._by_inode
+    def _add(self, parent: Node | None, name: str, status: FileStatus, *, is_in_snapshot: bool = False) -> Node:
+        is_durable = not is_in_snapshot and DURABLE_BASE + status.inode not in self._nodes
         node_id = DURABLE_BASE + status.inode if is_durable else next(self._ids)
         node = Node(node_id, parent, name, status.kind, status.inode)
         node.known_ctime_us = status.ctime_us if status.kind is Kind.DIRECTORY else 0
@@ -482,8 +451,7 @@ class Nodes:
                     del directory.children[former]
                 others = []
             node.aliases, node.parent, node.name = tuple(others), parent, name
-        if not node.copy_inode:
-            parent.children[name] = node
+        parent.children[name] = node
         self._clear_absent(parent, name)
         self.unlinked.discard(node)
 
@@ -512,7 +480,6 @@ class Nodes:
             node.slot, node.absent, node.listing = None, _NO_NAMES, None  # a killed process's lookup may be running
             self._cached.pop(node_id, None)
             self.unlinked.discard(node)
-            self.relocated.discard(node)
             for parent, name in node.names():
                 del parent.children[name]
             node.children.clear()  # those that remain, such as open files, have lost these dentries
@@ -525,34 +492,6 @@ class Nodes:
             root.inode, root.listing = status.inode, None
             self._bind_root()
             self._watch(root, math.inf)
-
-    # --- for the path adapter -------------------------------------------------------------------------------
-
-    def relocate(self, node: Node, path: str, copy_inode: int = 0) -> None:
-        """Record where another client has moved a node, or where its hidden copy is."""
-        with self._lock:
-            if copy_inode:
-                node.copy_inode, node.orphan = copy_inode, None
-                for parent, name in node.names():
-                    del parent.children[name]
-            if path == node.cached_path():
-                self._clear_seen(node)
-            else:
-                node.seen = path, (node.copy_inode or node.inode,)
-                self.relocated.add(node)
-            self._save(node)
-
-    def _clear_seen(self, node: Node) -> None:
-        if node.seen is not None and not node.copy_inode:
-            node.seen = None
-            self.relocated.discard(node)
-
-    def set_orphan(self, node: Node, orphan: Orphan) -> None:
-        """Record that a deleted open file of an earlier release still needs its hidden copy."""
-        with self._lock:
-            node.orphan = orphan
-            self.relocated.add(node)
-            self._save(node)
 
     # --- local changes --------------------------------------------------------------------------------------
 
@@ -585,7 +524,6 @@ class Nodes:
                 self._vacate(new_parent, new_name)
             if moved is not None:
                 self._link(new_parent, new_name, moved)
-                self._clear_seen(moved)
                 self._save(moved)
             if target is not moved:
                 self._unlinked(target)
@@ -760,14 +698,13 @@ class Nodes:
                 self.freshness.interest = interest
             return inodes
 
-    def changed_remotely(self, inode: int) -> list[Node]:
-        """Discard what is cached about an inode that another client has changed; return its nodes."""
+    def changed_remotely(self, inode: int) -> Node | None:
+        """Discard what is cached about an inode that another client has changed; return its node."""
         with self._lock:
             self.freshness.inode_changed(inode)
-            nodes = self.with_inode(inode)
-            for node in nodes:
+            if (node := self._by_inode.get(inode)) is not None:
                 self._drop_cached(node)
-            return nodes
+            return node
 
     def snapshots_changed(self, node: Node) -> None:
         """Discard what is cached about a `.snapshot` directory."""

@@ -26,26 +26,10 @@ DENSE_COUNT_MIN: Final = 5  # the gaps between this many nearby ranges are fille
 HOLES_MAX: Final = COMMIT_CHUNKS_MAX // 4  # in one call, which leaves enough extents for the data between them
 
 
-class Strategy(NamedTuple):
-    """What a commit relies on the masters for. `dfs.mount.legacy.path_adapter` has the strategy for old clusters."""
-
-    may_keep: bool  # see `Rules`
-    may_inline: bool  # a small file's content can be sent with its commit
-    may_accept_later: bool  # a retry can apply to any later revision, because its path cannot name another file
-    follows_copies: bool  # a copy for the trash is addressed by its inode
-    detects_loss: bool  # revisions only increase, so a lower one reveals a restore of the masters
-
-
-BY_INODE: Final = Strategy(
-    may_keep=True, may_inline=True, may_accept_later=True, follows_copies=True, detects_loss=True
-)
-
-
 class Rules(NamedTuple):
-    """How one commit treats gaps. `may_keep`: the masters accept kept extents."""
+    """How one commit treats gaps."""
 
     gap_size_max: int
-    may_keep: bool
 
     def is_hole(self, part: Part) -> bool:
         return part.is_zero and part.length > self.gap_size_max
@@ -58,14 +42,14 @@ class Write(NamedTuple):
     filled: list[Range]
 
 
-def rules_for(changes: DirtyRanges, *, may_keep: bool) -> Rules:
-    """Choose the rules of a commit. Without kept extents a gap costs a call, so filling it is always cheaper."""
+def rules_for(changes: DirtyRanges) -> Rules:
+    """Choose the rules of a commit."""
     if changes.written == changes.size:  # no gaps
-        return Rules(GAP_SIZE_MAX, may_keep)
+        return Rules(GAP_SIZE_MAX)
     gaps = (part.length for part in changes.parts(0, changes.size) if part.data is None)
     filled_size = sum(length for length in gaps if length <= GAP_SIZE_MAX)
-    is_wasteful = may_keep and filled_size > max(FILLED_SIZE_MAX, changes.written)
-    return Rules(SMALL_GAP_SIZE_MAX if is_wasteful else GAP_SIZE_MAX, may_keep)
+    is_wasteful = filled_size > max(FILLED_SIZE_MAX, changes.written)
+    return Rules(SMALL_GAP_SIZE_MAX if is_wasteful else GAP_SIZE_MAX)
 
 
 def uncommitted(changes: DirtyRanges, committed: Iterable[Range]) -> Iterator[Part]:
@@ -114,7 +98,7 @@ def changed_spans(changes: DirtyRanges) -> Iterator[range]:
 def _pieces(parts: Iterable[Part], rules: Rules) -> Iterator[Write]:
     """Yield each dense group of parts with its gaps filled, and each other part alone."""
     for group, gaps in _nearby(parts, rules):
-        if len(gaps) + 1 >= DENSE_COUNT_MIN or not rules.may_keep:
+        if len(gaps) + 1 >= DENSE_COUNT_MIN:
             yield Write(group, gaps)
         else:
             yield from (Write([part], []) for part in group if not part.is_base)
@@ -145,13 +129,13 @@ def _nearby(parts: Iterable[Part], rules: Rules) -> Iterator[Write]:
 
 def _joined(pieces: Iterable[Write], rules: Rules) -> Iterator[Write]:
     """Join pieces with kept gaps, up to the limits of one call."""
-    kept_max = KEPT_EXTENTS_MAX if rules.may_keep else 0
     write, kept_count, hole_count, read_size = Write([], []), 0, 0, 0
     for piece in pieces:
         end = write.parts[-1].end if write.parts else piece.parts[0].offset
         gap, size = piece.parts[0].offset - end, sum(_cost(length) for _, length in piece.filled)
         holes = rules.is_hole(piece.parts[-1])
-        if kept_count + bool(gap) > kept_max or hole_count + holes > HOLES_MAX or read_size + size > READ_SIZE_MAX:
+        has_too_many = kept_count + bool(gap) > KEPT_EXTENTS_MAX or hole_count + holes > HOLES_MAX
+        if has_too_many or read_size + size > READ_SIZE_MAX:
             yield write
             write, kept_count, hole_count, read_size = Write([], []), 0, 0, 0
         elif gap:

@@ -17,7 +17,7 @@ from contextlib import suppress
 from dfs import paths
 from dfs.client.object_metadata import portable
 from dfs.client.object_metadata.record import Metadata
-from dfs.errors import AlreadyExists, Conflict, DfsError, NoAttribute, NotFound, Unsupported
+from dfs.errors import AlreadyExists, Conflict, DfsError, NoAttribute, NotFound
 from dfs.mount.cache.freshness import NEVER
 from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.data.commit import send_attributes
@@ -27,7 +27,6 @@ from dfs.mount.remote.client import MountClient
 from dfs.mount.status import GONE, GrowingStatus, revision_of, with_mtime
 from dfs.net.attributes import XATTR_CREATE, XATTR_REPLACE
 from dfs.net.parts import PORTABLE_XATTR, FileStatus, NewAttributes
-from dfs.rules.feature_level import LEVEL_OBJECTS
 
 
 class ObjectMetadata:
@@ -54,8 +53,6 @@ class ObjectMetadata:
         if encoded is None:
             raise PermissionError(errno.EPERM, os.strerror(errno.EPERM))
         value = portable.decode(encoded)
-        if not self._client.core.has_feature_level(LEVEL_OBJECTS):  # the metadata would outlive the content
-            raise Unsupported(f"S3 metadata requires feature level {LEVEL_OBJECTS}")
         if flags and not self._calls.pending:  # otherwise the previous daemon has checked, and may have made the change
             exists = PORTABLE_XATTR in portable.exported(shown)
             if flags & XATTR_CREATE and exists:

@@ -144,7 +144,7 @@ class Prefetcher:
     def _fetch(self, parent: Node, directory: _Directory, previous: str, name: str) -> None:
         """Replace the window of a directory by one that starts at `name`, if that follows `previous` closely."""
         path, asked_s, changes = parent.cached_path(), time.monotonic(), parent.changes
-        if not (path and self._client.adapter.has_inodes and self._nodes.is_regular):
+        if not path:
             return
         files: dict[str, _File] = {}
         is_cut = False

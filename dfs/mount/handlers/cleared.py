@@ -1,7 +1,7 @@
 """Lets a program clear the listed attributes of an S3 object without erasing the object's metadata.
 
-Release 0.4 did not list `user.dfs.s3`. A program that removes all listed attributes, or those that its backup lacks,
-must still succeed, find the attribute gone, and leave the metadata. The removal therefore applies only to its view.
+The list includes `user.dfs.s3`. A program that removes all listed attributes, or those that its backup lacks, must
+succeed, find that attribute gone, and leave the metadata. The removal therefore applies only to its view.
 """
 
 import threading

@@ -22,7 +22,7 @@ def resolve(client: MountClient, nodes: Nodes, node_id: int, name: str) -> FileS
     """
     root, node = nodes.root, nodes.get(node_id)
     inode = durable_inode(node_id) if node is None else 0 if node.is_in_snapshot else node.inode
-    if not inode or root.is_in_snapshot or not client.adapter.has_inodes:
+    if not inode or root.is_in_snapshot:
         raise errors.Conflict(f"the file handle of node {node_id} has expired")
     try:
         top = _path_of(client, root.inode)

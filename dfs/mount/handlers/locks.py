@@ -257,8 +257,8 @@ class LockRequests:
         return answer
 
     def _may_be_locked(self, node: Node) -> bool:
-        """Return whether a close may have to release locks. Twins and nodes in snapshots can share their locks."""
-        return node.may_be_locked or node.is_in_snapshot or not self._nodes.is_regular
+        """Return whether a close may have to release locks. Nodes in snapshots can share their locks."""
+        return node.may_be_locked or node.is_in_snapshot
 
     def _orphans(self, node: Node) -> set[Owner]:
         """Return the owners that an earlier daemon left on a file, if its last handle is being released. Earlier

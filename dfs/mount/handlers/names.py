@@ -136,11 +136,7 @@ class Names:
 
     def entry(self, parent: Node, name: str, status: FileStatus, asked_s: float) -> bytes:
         """Return the reply for an entry whose status was requested at `asked_s`, and count the kernel's reference."""
-        adapter = self._client.adapter
-        is_unique = adapter.is_unique(parent, name, status.inode)
-        node = self._nodes.refer(
-            parent, name, status, is_unique=is_unique, is_durable=adapter.has_inodes, asked_s=asked_s
-        )
+        node = self._nodes.refer(parent, name, status, asked_s=asked_s)
         if status.link_count > 1 and not node.aliases:
             node.validated = status.link_count, status.ctime_us
         return self._referenced(parent, node, status, asked_s)
@@ -203,12 +199,12 @@ class Names:
         if node.id == k.ROOT and status.link_count:
             node.name = status.path
         if revision_of(status) < committed == node.committed_revision:
-            node.committed_revision = revision_of(status)  # restored in place, before feature level 3
+            node.committed_revision = revision_of(status)  # the masters were restored
         self._nodes.cache(node, status, asked_s)
         return status
 
     def _rebound_root(self) -> FileStatus | None:
-        """Continue with the directory at the mounted path, if the root was released or renumbered by an upgrade."""
+        """Continue with the directory at the mounted path, if the root was released."""
         try:
             status = self._client.lookup(self._nodes.root.name)
         except ABSENT:
@@ -422,9 +418,7 @@ class Names:
         """Return the reply and the node for an entry that this mount has created. An empty name means O_TMPFILE."""
         if name:
             self._nodes.entry_added(parent, name, status)
-            node = self._nodes.refer(
-                parent, name, status, is_durable=self._client.adapter.has_inodes, asked_s=asked_s, is_new=True
-            )
+            node = self._nodes.refer(parent, name, status, asked_s=asked_s, is_new=True)
         else:
             node = self._nodes.add_unnamed(parent, status, asked_s)
         node.no_xattrs_s, node.attributes_s = NEVER if status.xattrs else asked_s, asked_s
@@ -453,10 +447,7 @@ class Names:
             raise os_error(errno.EROFS if parent.is_in_snapshot else errno.EXDEV)
         self._commit(node)  # the new name publishes the content, above all that of an O_TMPFILE
         asked_s = time.monotonic()
-        try:
-            status = self._client.add_link(node.path, parent.entry_path(name))
-        except errors.Unsupported:
-            raise os_error(errno.EPERM) from None  # the errno of link(2) for a file system without hard links
+        status = self._client.add_link(node.path, parent.entry_path(name))
         self._nodes.entry_added(parent, name, status)
         self._changed(node, status, asked_s)
         return (self.entry(parent, name, status, asked_s),)
@@ -544,18 +535,12 @@ class Names:
 
     def _rename_with_whiteout(self, header: k.Header, source: str, target: str, *, overwrite: bool) -> FileStatus:
         owner = self.new_attributes(header, self.with_attributes(header), stat.S_IFCHR, 0).creator
-        try:
-            return self._client.rename_with_whiteout(source, target, owner or (0, 0), overwrite=overwrite)
-        except errors.Unsupported:
-            raise os_error(errno.EINVAL) from None  # the errno of renameat2(2) for an unsupported flag
+        return self._client.rename_with_whiteout(source, target, owner or (0, 0), overwrite=overwrite)
 
     def _exchange(self, first: tuple[Node, str], second: tuple[Node, str]) -> None:
         for parent, name in first, second:
             self._commit(parent.children.get(name))
-        try:
-            status = self._client.swap(first[0].entry_path(first[1]), second[0].entry_path(second[1]))
-        except errors.Unsupported:
-            raise os_error(errno.EINVAL) from None  # the errno of renameat2(2) for an unsupported flag
+        status = self._client.swap(first[0].entry_path(first[1]), second[0].entry_path(second[1]))
         self._nodes.entries_exchanged(first, second, status)
         for parent, name in first, second:  # the reply does not confirm that both dentries were valid
             self._expire(parent, name)

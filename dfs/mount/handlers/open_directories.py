@@ -19,7 +19,7 @@ from dfs.mount.cache.nodes import Listing, Node, Nodes
 from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.invalidation import Notification
 from dfs.mount.handlers.names import TRACKED_VALID_S, Handler, Names, os_error
-from dfs.mount.handover.positions import DOTS, END, HASHED, Positions, inherited_name, offset_of
+from dfs.mount.handover.positions import DOTS, END, HASHED, Positions, offset_of
 from dfs.mount.handover.records import Record
 from dfs.mount.handover.state import HandleNote, HandoverState
 from dfs.mount.remote.client import MountClient
@@ -58,10 +58,9 @@ class _Page(NamedTuple):
 
 
 class _OpenDirectory:
-    def __init__(self, node: Node, slot: int, note: HandleNote) -> None:
+    def __init__(self, node: Node, slot: int) -> None:
         self.node = node
         self.slot = slot  # of its record in the handover state
-        self.note = note
         self.lock = threading.Lock()
         self.page: _Page | None = None  # the last one that was fetched
 
@@ -86,9 +85,9 @@ class OpenDirectories:
             k.ReleaseDirectory: self._release,
         }
 
-    def restore(self, node: Node, record: Record, note: HandleNote) -> None:
+    def restore(self, node: Node, record: Record) -> None:
         """Continue with a handle of the previous daemon."""
-        self._directories[record.key] = _OpenDirectory(node, record.slot, note)
+        self._directories[record.key] = _OpenDirectory(node, record.slot)
 
     def nodes(self) -> list[Node]:
         """Return the open directories."""
@@ -99,7 +98,7 @@ class OpenDirectories:
         if not self._names.caches_absence:
             self._names.stale_paths.check(header, node, now_s)
         handle, note = self._handover.new_handle(), HandleNote(node.id)
-        self._directories[handle] = _OpenDirectory(node, self._handover.save_handle(handle, header.unique, note), note)
+        self._directories[handle] = _OpenDirectory(node, self._handover.save_handle(handle, header.unique, note))
         if not (self._names.caches_absence and self._nodes.freshness.is_tracked(now_s)):
             return (k.opened(handle, 0),)
         is_kept = self._nodes.freshness.is_tracked(node.listed_s, node) and now_s - node.listed_s < LISTED_S
@@ -168,10 +167,7 @@ class OpenDirectories:
 
     def _name_at(self, handle: int, directory: _OpenDirectory, offset: int) -> str:
         """Return the name that has an offset. Raise EIO if it is unknown: to guess would omit or repeat entries."""
-        if offset < HASHED:
-            name = inherited_name(directory.note, offset)
-        else:
-            name = self._positions.name_at(handle, offset) or self._search(directory.node, offset)
+        name = self._positions.name_at(handle, offset) or self._search(directory.node, offset)
         if name is None:
             log.debug("mount_directory_offset_unknown", directory=directory.node.name, offset=offset)
             raise os_error(errno.EIO)

@@ -50,10 +50,10 @@ class _Call:
 class _Operation:
     """A context in which a thread's calls are recorded. `pending`: recorded calls that were not replayed yet."""
 
-    __slots__ = ("_is_resent", "_journal", "_outer", "is_replayed", "is_retained", "key", "pending", "sent", "slots")
+    __slots__ = ("_is_resent", "_journal", "_outer", "is_replayed", "key", "pending", "sent", "slots")
 
-    def __init__(self, journal: CallJournal, key: int, *, is_resent: bool, is_retained: bool) -> None:
-        self._journal, self.key, self._is_resent, self.is_retained = journal, key, is_resent, is_retained
+    def __init__(self, journal: CallJournal, key: int, *, is_resent: bool) -> None:
+        self._journal, self.key, self._is_resent = journal, key, is_resent
         self._outer: _Operation | None = None
         self.is_replayed = False  # the last call got its reply in an earlier attempt
         self.pending: list[_Call] = []
@@ -157,13 +157,12 @@ class CallJournal(Interceptor):
         """The operations that an earlier daemon left unfinished."""
         return {*self._pending, *self._begun}
 
-    def recording(self, key: int, *, is_resent: bool = False, is_retained: bool = False) -> AbstractContextManager[int]:
+    def recording(self, key: int, *, is_resent: bool = False) -> AbstractContextManager[int]:
         """Record this thread's calls for the operation `key` until the block ends.
 
-        With `is_resent`, yield how many earlier daemons started the operation. With `is_retained`, the records stay
-        until `forget`.
+        With `is_resent`, yield how many earlier daemons started the operation.
         """
-        return _Operation(self, key, is_resent=is_resent, is_retained=is_retained)
+        return _Operation(self, key, is_resent=is_resent)
 
     @contextmanager
     def unrecorded(self) -> Iterator[None]:
@@ -194,7 +193,7 @@ class CallJournal(Interceptor):
     def end(self, operation: _Operation, outer: _Operation | None, *, has_failed: bool) -> None:
         """Drop the records of a finished operation. Keep those of a commit with an unanswered call for a replay."""
         is_unanswered, self._local.operation = has_failed and self.is_unanswered, outer
-        if operation.is_retained or (operation.key & COMMIT and is_unanswered):
+        if operation.key & COMMIT and is_unanswered:
             self._pending[operation.key] = operation.sent + operation.pending
         elif operation.slots:
             self._records.drop(reversed(operation.slots))  # replies first: a call without one is merely resent

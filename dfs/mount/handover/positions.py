@@ -16,11 +16,11 @@ from hashlib import blake2b
 from typing import Final
 
 from dfs import paths
-from dfs.mount.handover.state import HandleNote, HandoverState
+from dfs.mount.handover.state import HandoverState
 
 REPLY: Final = 23  # the record kind. Body: a count, the offsets and the names; extra: the handle that pins it, or 0
 DOTS: Final = 2  # the offset of "..", after which the entries begin; that of "." is 1
-HASHED: Final = 1 << 62  # the lowest hash; earlier releases used the index of an entry
+HASHED: Final = 1 << 62  # the lowest hash
 END: Final = (1 << 63) - 1  # the offset of the last entry, so that reaching the end needs no record
 RECORDED_SIZE_MAX: Final = 4 * 1024 * 1024  # bytes of all records, about 150,000 names
 _OVERHEAD: Final = 200  # bytes that a record costs besides its body
@@ -30,14 +30,6 @@ _WORD: Final = struct.Struct("=Q")
 def offset_of(name: bytes) -> int:
     """Return the offset at which a listing continues after a name."""
     return HASHED + int.from_bytes(blake2b(name, digest_size=8).digest(), "little") % (END - HASHED)
-
-
-def inherited_name(note: HandleNote, offset: int) -> str | None:
-    """Return the name for an offset from a daemon of an earlier release, if the record of its handle has it."""
-    count = offset - DOTS  # of the entries that were returned
-    if note.pages and 0 < (done := count - note.pages[note.number][0]) <= len(note.names):
-        return note.names[done - 1]
-    return dict(note.pages).get(count)
 
 
 class Positions:

@@ -1,7 +1,7 @@
 """The records from which a daemon restores the nodes, open handles, lock owners and dirty data of its predecessor.
 
 The record kinds and the structs are a compatibility surface: a running mount is upgraded by handing them to a daemon of
-a later release. Fields may only be appended.
+a later release. Fields may only be appended, and unused ones keep their positions.
 """
 
 import os
@@ -70,14 +70,14 @@ class MountNote(msgspec.Struct, array_like=True):
     chunk_size: int
     # Earlier releases did not record them. Only a kernel with HAS_RESEND allows a handover, and it has the others too.
     features: int = RELEASED_FEATURES
-    has_inodes: bool = False  # the cluster accepts inode paths
+    has_inodes: bool = False  # always written as true, for release 0.7.0, which otherwise addresses files by path
     owners: OwnerMap | None = None  # for a mount with an access key
     is_append_only: bool = False  # the access key lacks the write right
     is_hard: bool = False
 
 
 class Orphan(msgspec.Struct, array_like=True):
-    """A deleted open file that a daemon of an earlier release held in memory. `located`: an encoded `LocateReply`."""
+    """The type of an unused field."""
 
     status: FileStatus
     located: bytes
@@ -91,17 +91,16 @@ class NodeNote(msgspec.Struct, array_like=True):
     kind: Kind
     inode: int
     salt: int
-    place: str = ""  # written by earlier releases: the path to which another client has moved it
-    seen: tuple[str, tuple[int, ...]] | None = None
+    place: str = ""  # unused
+    seen: tuple[str, tuple[int, ...]] | None = None  # unused
     aliases: tuple[tuple[int, str], ...] = ()
-    path: str = ""  # of a twin or a node in a snapshot
-    copy_inode: int = 0
-    orphan: Orphan | None = None
+    path: str = ""  # of a stale node or a node in a snapshot
+    copy_inode: int = 0  # unused
+    orphan: Orphan | None = None  # unused
 
 
 class HandleNote(msgspec.Struct, array_like=True):
-    """An open handle. A file has a `status`. A directory has its known `pages`, and the `names` of page `number`,
-    which it returned last."""
+    """An open handle. Only a file has a `status`. `pages`, `number` and `names` are unused."""
 
     node: int
     flags: int = 0
@@ -131,7 +130,7 @@ class DelegationNote(msgspec.Struct, array_like=True):
     unlocks: tuple[FileLock, ...] = ()  # since then
     has_dirty_data: bool = False  # data that was written under a lock may have outlived the last unlock
     sessions: tuple[int, ...] = ()  # of the processes that have locked; earlier releases did not record them
-    has_double_tokens: bool = False  # the masters accept a fencing token with two IDs
+    has_double_tokens: bool = False  # always written as true, for release 0.7.0
 
 
 class HeldLocksNote(msgspec.Struct, array_like=True):
@@ -144,7 +143,7 @@ class HeldLocksNote(msgspec.Struct, array_like=True):
 
 
 class FileState(msgspec.Struct, array_like=True):
-    """The persistent fields of an open file (`Commit.state`). Only earlier releases set `is_deleted` and `located`."""
+    """The persistent fields of an open file (`Commit.state`). `is_deleted`, `located` and `pack` are unused."""
 
     status: FileStatus
     new: NewAttributes
@@ -156,7 +155,7 @@ class FileState(msgspec.Struct, array_like=True):
     emptied: Layout | None = None
     is_cut_refused: bool = False
     mtime_rest_ns: int = 0
-    pack: tuple[int, int] | None = None  # the key of a call and the file's index in it (dfs.mount.legacy.packs)
+    pack: tuple[int, int] | None = None
     is_late: bool = False
     is_guarded: bool = False
     writers: tuple[int, ...] | None = None  # their sessions; earlier releases did not record them
@@ -533,8 +532,6 @@ def _replay(state: Record, records: list[Record]) -> RecoveredFile:
             changes.rebase(base_size)
         elif record.kind == CUT:
             changes.truncate(record.extra)
-        elif record.kind == APPENDED and known.is_deleted:  # an earlier release applied these locally
-            changes.write(changes.size, record.body)
         elif record.kind == APPENDED:
             appended += record.body
         else:

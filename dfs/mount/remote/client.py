@@ -1,7 +1,6 @@
 """The cluster operations that a mount needs, and the interceptors through which its requests pass."""
 
 import contextlib
-import io
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple, Self
 
@@ -21,13 +20,10 @@ from dfs.client.read.download import is_hole
 from dfs.client.read.open_file import DfsFile, extent_at, sealed_size_of
 from dfs.client.rpc.cluster_identity import ClusterIdentity
 from dfs.client.rpc.interceptors import Interceptor
-from dfs.client.write.upload import NO_CALL
 from dfs.mount.cache.directory_ctimes import DirectoryCtimes
 from dfs.mount.changes.commit_plan import changed_spans
 from dfs.mount.changes.dirty_ranges import DirtyRanges
 from dfs.mount.handover.calls import CallJournal
-from dfs.mount.handover.state import Orphan
-from dfs.mount.legacy.path_adapter import PathAdapter
 from dfs.mount.remote.committer import Committer
 from dfs.mount.remote.ctime_requests import CtimeRequests
 from dfs.mount.remote.delegation_calls import DelegationCalls, FencingObserver, FencingToken
@@ -42,7 +38,6 @@ from dfs.net import messages as m
 from dfs.net.blocking.channel import expect
 from dfs.net.messages.changes import coarsened
 from dfs.net.parts import FileLock, FileStatus, NewAttributes
-from dfs.rules.feature_level import LEVEL_WHITEOUTS
 from dfs.runtime.clock import Deadline
 
 OPEN_EXTENTS: Final = 64  # extents located with a file's status, unless the range being read has more
@@ -78,7 +73,7 @@ class Space(NamedTuple):
 
 
 class _RecordedLocation:
-    """Answers `Locate` from a known reply: that of an orphan, or of a file in the write-back queue."""
+    """Answers `Locate` for a file in the write-back queue, from a known reply."""
 
     def __init__(self, reply: m.LocateReply) -> None:
         self._reply = reply
@@ -107,21 +102,13 @@ class MountClient:
         identity: ClusterIdentity | None = None,
     ) -> None:
         self.access, self._journal = access, journal
-        self.adapter = PathAdapter(journal, timeout_s, self._rescue)
         self.ctimes = DirectoryCtimes()
         self.waits = OutageWaits(timeout_s)
-        self.write_back = Router(
-            timeout_s,
-            lambda: self.adapter.has_inodes and not self.delegations.fence(),
-            _current_change,
-            self.ctimes.observe,
-        )
+        self.write_back = Router(timeout_s, lambda: not self.delegations.fence(), _current_change, self.ctimes.observe)
         # A request passes through these from top to bottom. Exactly-once replay depends on their order.
         in_order = (
-            # It also repeats the waits of the next two.
+            # It also repeats the waits of the next one.
             self.waits,
-            # One request by inode can become several calls by path. Each needs a token and a record of its own.
-            self.adapter,
             # A deferred mutation ends here, before it gets a call ID.
             self.write_back,
             # The token is recorded with the call, so a replay is fenced by the lock under which it was first sent.
@@ -149,7 +136,7 @@ class MountClient:
         self.make_directory, self.remove_directory = names.make_directory, names.remove_directory
         self.stored_time_ns = names.stored_time_ns
         self.rename, self.set_attributes = names.rename, names.set_attributes
-        self.committer = Committer(core, journal, self.adapter, self.write_back, self.lookup, self.set_attributes)
+        self.committer = Committer(core, journal, self.write_back, self.lookup, self.set_attributes)
 
     def __enter__(self) -> Self:
         return self
@@ -168,18 +155,9 @@ class MountClient:
         if self.write_back.is_enabled:
             self.waits.repeat(self.write_back.flush)
 
-    def _rescue(self, orphan: Orphan, path: str) -> FileStatus:
-        """Store the committed content of an orphan as a new file."""
-        old = orphan.status
-        new = NewAttributes(old.mode & 0o7777, old.uid, old.gid, old.mtime_us)
-        commit = m.CommitFile(NO_CALL, path, (), (), 0, overwrite=True, attributes=self.core.new_attributes(new))
-        if not old.size:
-            return self.core.upload.store(io.BytesIO(), commit, 0)
-        if not orphan.located:
-            raise errors.Conflict(f"{old.path!r} was deleted by another client")
-        reply = expect(m.decode(m.LocateReply.type_code, orphan.located), m.LocateReply)
-        with self.core.download.located_by(_RecordedLocation(reply)).open(old.path) as file:
-            return self.core.upload.store(io.BufferedReader(file), commit, 0)
+    def keep_open(self, inodes: Sequence[int], timeout_s: float, holder: bytes = b"") -> None:
+        """Renew the lease on open files. See dfs.mount.remote.lease."""
+        self.core.masters.call(m.KeepOpen(tuple(inodes), holder), m.Done, Deadline.after(timeout_s))
 
     # --- reads ------------------------------------------------------------------------------------------------
 
@@ -190,10 +168,6 @@ class MountClient:
     def held_locks(self) -> tuple[FileLock, ...]:
         """Return the locks that the masters hold for this client."""
         return self.core.ask(m.ListLocks(self.lock_holder.id), m.ListLocksReply).locks
-
-    def require_attributes(self) -> None:
-        """Raise `Unsupported` if the cluster is at feature level 1, which stores no modes and owners."""
-        self.core.require_attributes()
 
     def lookup(self, path: str) -> FileStatus:
         """Return a status with the current cluster path, without following a final symbolic link."""
@@ -245,8 +219,7 @@ class MountClient:
     ) -> m.FollowChangesReply:
         """Wait for changes by other clients after the sequence number `after` of a feed."""
         message = m.FollowChanges(feed, after, self.core.calls.session_id, wait_ms, watch)
-        reply = self.core.masters.call(message, m.FollowChangesReply, Deadline.after(timeout_s), is_patient=False)
-        return self.adapter.with_inodes(reply)
+        return self.core.masters.call(message, m.FollowChangesReply, Deadline.after(timeout_s), is_patient=False)
 
     def watch_inodes(
         self, feed: int, after: int, watch: int, inodes: Iterable[int], timeout_s: float, *, is_new: bool = False
@@ -291,8 +264,6 @@ class MountClient:
 
     def rename_with_whiteout(self, source: str, target: str, owner: tuple[int, int], *, overwrite: bool) -> FileStatus:
         """Rename an entry and leave a whiteout in its place, atomically; return the new status of `target`."""
-        if not self.core.has_feature_level(LEVEL_WHITEOUTS):  # older masters would ignore the field
-            raise errors.Unsupported(f"whiteouts require feature level {LEVEL_WHITEOUTS}")
         return self.core.change(
             lambda call: m.Rename(call, source, target, overwrite, whiteout=owner), m.StatReply
         ).status

@@ -15,7 +15,6 @@ from dfs.client.write.upload import NO_CALL
 from dfs.mount.changes.commit_plan import (
     CONFLICTS_MAX,
     Rules,
-    Strategy,
     Write,
     plan_delayed_truncation,
     plan_safe_writes,
@@ -28,7 +27,6 @@ from dfs.mount.changes.outcome import Facts, Footprint, Outcome, Yielding, outco
 from dfs.mount.changes.shared_chunks import store_parts
 from dfs.mount.handover.calls import CallJournal
 from dfs.mount.handover.local_copies import save_local_copy
-from dfs.mount.legacy.path_adapter import PathAdapter
 from dfs.mount.remote.changes import Changes
 from dfs.mount.remote.lost_revisions import is_lost, is_number_lost, lost_error
 from dfs.mount.status import GONE, NOT_STORED, revision_of, with_mtime
@@ -37,8 +35,6 @@ from dfs.mount.truncation.steps import LateTruncation, Steps, Truncated
 from dfs.mount.write_back.router import Router
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, FileStatus, NewAttributes, NewChunk, NewExtent
-from dfs.rules.feature_level import LEVEL_EDITS
-from dfs.runtime.clock import Deadline
 
 
 class Committed(NamedTuple):
@@ -62,10 +58,9 @@ class _Target(NamedTuple):
     """The file that a commit changes. `mtime_ns` is the time of the last write; 0 means the time of the commit."""
 
     path: str
-    strategy: Strategy
     chunk_size: int = 0
     mtime_ns: int = 0
-    rules: Rules = Rules(0, may_keep=False)
+    rules: Rules = Rules(0)
     is_new: bool = False  # the commit fails if the file exists
     is_small: bool = False  # the commit replaces the whole content, which may be sent inline
     yields: Yielding | None = None  # not set while a replayed conflict could hide a success of this commit
@@ -89,12 +84,11 @@ class Committer:
         self,
         core: Core,
         journal: CallJournal | None,
-        adapter: PathAdapter,
         write_back: Router,
         lookup: Callable[[str], FileStatus],
         set_attributes: Callable[..., FileStatus],
     ) -> None:
-        self._core, self._journal, self._adapter, self._write_back = core, journal, adapter, write_back
+        self._core, self._journal, self._write_back = core, journal, write_back
         self._lookup, self._set_attributes = lookup, set_attributes
 
     def apply(self, path: str, wanted: Changes, chunk_size: int) -> Committed:
@@ -103,10 +97,9 @@ class Committer:
         Concurrent changes by other clients survive outside the written ranges. A complete replacement of the content is
         atomic, unless it has more holes than one call can take. Raise `Conflict` if the file no longer exists.
         """
-        strategy = self._adapter.strategy
-        rules = rules_for(wanted.ranges, may_keep=strategy.may_keep)
+        rules = rules_for(wanted.ranges)
         outcomes: set[Outcome] = set()
-        target = _Target(path, strategy, chunk_size, wanted.mtime_ns, rules, outcomes=outcomes)
+        target = _Target(path, chunk_size, wanted.mtime_ns, rules, outcomes=outcomes)
         try:
             try:
                 done = self._apply(target, wanted)
@@ -145,7 +138,7 @@ class Committer:
         tries, is_cut_skipped = CONFLICTS_MAX if is_forced else 1, False
         try:
             if not changes.kept:
-                is_small = changes.size <= m.INLINE_FILE_SIZE_MAX and target.strategy.may_inline
+                is_small = changes.size <= m.INLINE_FILE_SIZE_MAX
                 done = self._rewrite(target._replace(is_small=is_small), base, changes, whole, tries)
                 if done.status.size >= changes.size:
                     return done
@@ -183,13 +176,6 @@ class Committer:
         if outcome is Outcome.SUPERSEDED:
             return
         self._core.upload.check_quota(path, ((size - now.size if size else 0) + appended_size) * now.replication)
-
-    def replay(self) -> m.Message | None:
-        """Return the reply to the last recorded call of the current operation, resending it if it has none."""
-        reply = None
-        for message in self._pending():
-            reply, _ = self._core.calls.send(message, Deadline.after(self._core.timeout_s))
-        return reply
 
     def _rewrite(
         self, target: _Target, base: FileStatus, changes: DirtyRanges, new: NewAttributes, tries: int
@@ -230,15 +216,14 @@ class Committer:
         self, path: str, label: str, base: FileStatus, ranges: DirtyRanges, chunk_size: int
     ) -> tuple[str, int]:
         """Store changes in a file of their own, with holes for the unwritten bytes. Return its path and revision."""
-        ranges, strategy = ranges.without_base(), self._adapter.strategy
-        rules = rules_for(ranges, may_keep=strategy.may_keep)
+        ranges = ranges.without_base()
+        rules = rules_for(ranges)
         new = NewAttributes(mode=stat.S_IMODE(base.mode) & 0o700, creator=(base.uid, base.gid))
         saved = self._free_path(path, label, base)
         self._core.upload.check_quota(saved, ranges.size * base.replication, is_new=True)  # before any upload
-        target = _Target(saved, strategy, chunk_size, rules=rules, is_new=True)
+        target = _Target(saved, chunk_size, rules=rules, is_new=True)
         done = self._replace(target, replace(base, version=0), _first_call(ranges, rules), new, tries=1)
-        if strategy.follows_copies:
-            target = target._replace(path=paths.at_inode(done.status.inode))
+        target = target._replace(path=paths.at_inode(done.status.inode))
         try:
             return saved, self._write_ranges(target, done, ranges, [(0, done.status.size)]).status.version
         except errors.DfsError:
@@ -383,7 +368,7 @@ class Committer:
                 return Committed(self._truncate(target, done.status, size, tries=1), is_alone=False)
             except errors.Conflict:
                 done = Committed(self._refreshed(target, done.status), is_alone=False)
-                if target.rules.may_keep and done.status.size < size:  # keeping the last byte is valid for any revision
+                if done.status.size < size:  # keeping the last byte is valid for any revision
                     return self._write(target, done, [Part(size - 1, 1)])
         raise errors.Conflict(f"{done.status.path!r} changes too often to be extended")
 
@@ -420,7 +405,7 @@ class Committer:
 
     def truncate_revision(self, path: str, base: FileStatus, size: int) -> None:
         """Truncate a file that still has the revision of `base`; raise `Conflict` otherwise."""
-        self._truncate(_Target(path, self._adapter.strategy), base, size, tries=1)
+        self._truncate(_Target(path), base, size, tries=1)
 
     def free_range(self, path: str, base: FileStatus, offset: int, length: int) -> FileStatus:
         """Turn a range of a file into a hole."""
@@ -431,7 +416,7 @@ class Committer:
                 lambda call: replace(message, call=call, accepts_later=accepts_later), m.StatReply
             ).status
 
-        return self._commit(_Target(path, self._adapter.strategy), base, commit).status
+        return self._commit(_Target(path), base, commit).status
 
     def _commit(
         self,
@@ -445,7 +430,7 @@ class Committer:
         A retry also accepts any later revision, so that a faster client cannot make all of them fail.
         """
         for attempt in range(tries):
-            accepts_later = attempt > 0 and target.strategy.may_accept_later and not target.yields
+            accepts_later = attempt > 0 and not target.yields
             try:
                 return Committed(commit(base, accepts_later), is_alone=not attempt)
             except errors.Conflict as error:  # also with the current revision: a replayed call gets its recorded reply
@@ -475,20 +460,18 @@ class Committer:
 
     def has_conflict(self, path: str, base: FileStatus, footprint: Footprint) -> bool:
         """Return whether the changes of a file since `base` may conflict with uncommitted ones."""
-        if not self._core.has_feature_level(LEVEL_EDITS):
-            return True
         return footprint.conflicts_with(self._core.ask(m.SummarizeEdits(path, base.version), m.EditSummary))
 
     def facts(self, path: str, base: FileStatus) -> Facts:
         """Ask the masters what has become of a revision. The file may be gone."""
         now = None
         with contextlib.suppress(*GONE):
-            now = self._lookup(path) if self._adapter.strategy.detects_loss else None
+            now = self._lookup(path)
         return self._facts(base, now, yields=None)
 
     def _facts(self, base: FileStatus, now: FileStatus | None, *, yields: Yielding | None) -> Facts:
         is_rejected = self._write_back.is_rejected(base.version)
-        was_lost = not is_rejected and self._adapter.strategy.detects_loss and is_lost(self._core, base, now)
+        was_lost = not is_rejected and is_lost(self._core, base, now)
         return Facts(base, now, is_rejected=is_rejected, is_lost=was_lost, yields=yields)
 
     def is_tail_lost(self, serial: int) -> bool:
@@ -497,7 +480,7 @@ class Committer:
 
     def append_to(self, path: str, base: FileStatus, data: bytes, mtime_ns: int) -> FileStatus:
         """Append bytes atomically, as new extents."""
-        mtime_ns = _Target(path, self._adapter.strategy, mtime_ns=mtime_ns).mtime_after(base)
+        mtime_ns = _Target(path, mtime_ns=mtime_ns).mtime_after(base)
         commit = m.AppendExtents(NO_CALL, path, (), (), inode=base.inode, mtime_ns=mtime_ns, seen=revision_of(base))
         is_small = len(data) <= self._write_back.file_size_max
         if is_small and isinstance(reply := self._write_back.defer(commit, data), m.StatReply):

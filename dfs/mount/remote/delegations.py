@@ -39,7 +39,6 @@ from dfs.mount.remote.fencing import (
 from dfs.net import messages as m
 from dfs.net.lock_ranges import SNAPSHOT_INODES, Lock, LockKey, first_conflict, with_lock, without_range
 from dfs.net.parts import LOCK_END, FileLock
-from dfs.rules.feature_level import LEVEL_LOCK_RETENTION
 from dfs.rules.ids import ID_SIZE, new_session_id
 from dfs.runtime.log import get_logger
 from dfs.system.waits import Event
@@ -116,13 +115,12 @@ class DelegatingHolder:
     """
 
     def __init__(self, client: MountClient, handover: HandoverState, files: DirtyFiles) -> None:
-        self._calls, self._holder, self._adapter = client.delegations, client.lock_holder, client.adapter
+        self._calls, self._holder = client.delegations, client.lock_holder
         self._handover, self._files = handover, files
         self._lock = threading.Lock()
         self._renewal = threading.Lock()  # held while a delegation is acquired or the delegate's ID is replaced
         self._delegations: dict[LockKey, _Delegation] = {}
-        # Inode paths imply `LEVEL_DELEGATIONS`.
-        self._ordinary = OrdinaryLocks(self._holder, handover, self._discard, lambda: self._adapter.has_inodes)
+        self._ordinary = OrdinaryLocks(self._holder, handover, self._discard)
         self._usage: OrderedDict[LockKey, _Usage] = OrderedDict()
         self._delegate, self._is_new, self._is_lost = bytes(new_session_id()), True, False
         self._is_denied = False  # the access key lacks the rights for delegations
@@ -163,10 +161,10 @@ class DelegatingHolder:
         return is_granted or self._holder.may_have(inode, owner, is_flock=is_flock)
 
     def has(self, lock: FileLock) -> bool:
-        """Return whether the owner of a request was granted locks on the file, as far as that can be known."""
+        """Return whether the owner of a request was granted locks on the file."""
         held = self._delegations.get(key_of(lock))
         is_delegated = held is not None and any(one.owner == lock.owner for one in held.note.locks)
-        return is_delegated or self._ordinary.has(key_of(lock), lock.owner) or not self._adapter.has_inodes
+        return is_delegated or self._ordinary.has(key_of(lock), lock.owner)
 
     def owners_in_range(self, lock: FileLock) -> set[int]:
         return {granted.owner for granted in self.locks_in_range(lock)}
@@ -362,7 +360,6 @@ class DelegatingHolder:
             and usage.unlocks >= UNLOCKS_MIN
             and now_s - usage.unlocked_s < KEEP_S
             and now_s - usage.contended_s >= BACKOFF_S
-            and self._adapter.has_inodes  # implies `LEVEL_DELEGATIONS`
             and not self._is_denied
             and key.inode < SNAPSHOT_INODES
             and not self._holder.may_have_any(*key)
@@ -372,7 +369,6 @@ class DelegatingHolder:
 
     def _acquire(self, key: LockKey) -> None:
         """Try to acquire a delegation. After an unknown outcome it is in the returning state."""
-        has_double_tokens = self._holder.has_level(LEVEL_LOCK_RETENTION)
         if not self._recover() or not self._renewal.acquire(blocking=False):
             return
         try:
@@ -381,7 +377,7 @@ class DelegatingHolder:
             if self._is_lost or is_pending or key in self._delegations or len(self._delegations) >= DELEGATIONS_MAX:
                 return
             delegation = m.Delegation(*key, self._handover.records.next_sequence())
-            held = _Delegation(DelegationNote(self._delegate, delegation, (), (), has_double_tokens=has_double_tokens))
+            held = _Delegation(DelegationNote(self._delegate, delegation, (), (), has_double_tokens=True))
             with held.mutex:
                 with self._lock:
                     self._start_thread()
@@ -431,11 +427,7 @@ class DelegatingHolder:
     # --- fencing --------------------------------------------------------------------------------------------
 
     def _fence(self) -> bytes:
-        """Return the fencing token for this thread's mutation, or b"" if it depends on no lock.
-
-        Below feature level 4, a token has room for one ID: one that is known to be lost, or else the delegate's, which
-        is revoked sooner.
-        """
+        """Return the fencing token for this thread's mutation, or b"" if it depends on no lock."""
         if (change := current_change.get()) is None:
             return b""
         delegated = None
@@ -446,7 +438,7 @@ class DelegatingHolder:
         ordinary, is_lost = self._ordinary.token(change)  # second, because a return moves locks there
         if delegated is None or is_lost:
             return ordinary
-        return delegated.delegate + ordinary if delegated.has_double_tokens else delegated.delegate
+        return delegated.delegate + ordinary
 
     def _discard(self, lost: list[Scope]) -> None:
         error = errors.Fenced("the changes were discarded, because a lock on this mount was lost")

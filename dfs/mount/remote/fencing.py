@@ -117,16 +117,9 @@ class OrdinaryLocks(HolderListener):
     processes release them.
     """
 
-    def __init__(
-        self,
-        holder: LockHolder,
-        handover: HandoverState,
-        discard: Callable[[list[Scope]], None],
-        can_fence: Callable[[], bool],
-    ) -> None:
-        """`discard` drops the dirty data that may have been written under lost locks. `can_fence` returns whether the
-        masters accept fencing tokens."""
-        self._holder, self._handover, self._discard, self._can_fence = holder, handover, discard, can_fence
+    def __init__(self, holder: LockHolder, handover: HandoverState, discard: Callable[[list[Scope]], None]) -> None:
+        """`discard` drops the dirty data that may have been written under lost locks."""
+        self._holder, self._handover, self._discard = holder, handover, discard
         self._lock = threading.Lock()
         self._files: dict[LockKey, _Locked] = {}
         self._id = holder.id
@@ -172,8 +165,6 @@ class OrdinaryLocks(HolderListener):
 
     def add(self, key: LockKey, locks: Iterable[Lock], sessions: Sessions, asked_as: bytes) -> None:
         """Record new locks. `asked_as` is the ID that the holder had before it requested them."""
-        if not self._can_fence():
-            return
         with self._lock:
             for lock in locks:
                 found = self._entry(key)
@@ -229,11 +220,11 @@ class OrdinaryLocks(HolderListener):
             self._id = holder
 
     def on_resume(self, locks: Sequence[FileLock], owed: Sequence[FileLock]) -> None:
-        """Add the locks that a daemon of an earlier release has not recorded."""
+        """Add the locks that the previous daemon was granted, but has not recorded."""
         with self._lock:
             inherited, self._inherited = self._inherited, set()
             recorded = set(self._files)
-            for lock in locks if self._can_fence() else ():
+            for lock in locks:
                 if owner_key(lock) in inherited and (key := key_of(lock)) not in recorded:
                     found = self._entry(key)
                     found.scope.sessions.add(session_of(lock.pid))

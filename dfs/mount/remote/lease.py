@@ -12,9 +12,8 @@ from typing import Final
 from dfs.client.calls.locks import END_TIMEOUT_S
 from dfs.errors import DfsError
 from dfs.mount.cache.nodes import Node
-from dfs.mount.legacy.path_adapter import PathAdapter
+from dfs.mount.remote.client import MountClient
 from dfs.net import messages as m
-from dfs.runtime.clock import Deadline
 from dfs.runtime.log import get_logger
 from dfs.system.waits import Event
 
@@ -30,10 +29,10 @@ class OpenFileLease:
     """Renews the lease in a thread of its own, so that slow commits cannot delay it."""
 
     def __init__(
-        self, adapter: PathAdapter, holder: bytes, open_nodes: Callable[[], Iterable[Node]], unlinked: Collection[Node]
+        self, client: MountClient, holder: bytes, open_nodes: Callable[[], Iterable[Node]], unlinked: Collection[Node]
     ) -> None:
         """`holder` is the ID of the mount. `unlinked` holds the nodes that the mount has deleted."""
-        self._adapter, self._holder, self._open_nodes, self._unlinked = adapter, holder, open_nodes, unlinked
+        self._client, self._holder, self._open_nodes, self._unlinked = client, holder, open_nodes, unlinked
         self._has_ended = Event()
         self._is_due = Event()
         self._reporting = threading.Lock()  # keeps the reports under `holder` in order
@@ -68,7 +67,9 @@ class OpenFileLease:
 
     def renew(self) -> None:
         """Report the open files once."""
-        self._adapter.keep_open(self._open_nodes())
+        inodes = [node.inode for node in self._open_nodes() if not node.is_in_snapshot]
+        for start in range(0, len(inodes) or 1, m.OPEN_INODES_MAX):  # an empty report renews the lease too
+            self._client.keep_open(inodes[start : start + m.OPEN_INODES_MAX], self._client.core.timeout_s)
         self._retain()
 
     def _deleted(self) -> set[int]:
@@ -84,9 +85,9 @@ class OpenFileLease:
                 self._reported = deleted
 
     def _report(self, inodes: tuple[int, ...], timeout_s: float) -> None:
-        if self._adapter.has_inodes and (inodes or self._may_retain):
+        if inodes or self._may_retain:
             self._may_retain = True
-            self._adapter.ask(m.KeepOpen(inodes, self._holder), m.Done, Deadline.after(timeout_s))
+            self._client.keep_open(inodes, timeout_s, self._holder)
             self._may_retain = bool(inodes)
 
     def _run(self, pause_s: float) -> None:

@@ -13,7 +13,6 @@ from dfs.errors import Conflict
 from dfs.mount.status import revision_of
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus
-from dfs.rules.feature_level import LEVEL_ID_SKIPS
 
 # The masters continue far above the lost numbers: by 1,000 for each millisecond of the outage, or by billions.
 DISTANCE_MIN: Final = 10_000
@@ -25,17 +24,14 @@ def is_distant(seen: FileStatus, later: FileStatus) -> bool:
 
 
 def is_lost(core: Core, seen: FileStatus, now: FileStatus | None) -> bool:
-    """Return whether the revision `seen` is lost. `now` was requested after it, and is None if the file is gone.
-
-    Requires feature level 3, before which the restore of a snapshot lowers revisions too.
-    """
+    """Return whether the revision `seen` is lost. `now` was requested after it, and is None if the file is gone."""
     if now is not None and not is_distant(seen, now):
         return revision_of(now) < revision_of(seen)
-    return core.has_feature_level(LEVEL_ID_SKIPS) and is_number_lost(core, seen.version)
+    return is_number_lost(core, seen.version)
 
 
 def is_number_lost(core: Core, number: int) -> bool:
-    """Ask the masters whether a lost state has issued a revision or a tail's serial number. Needs feature level 4."""
+    """Ask the masters whether a lost state has issued a revision or a tail's serial number."""
     return core.ask(m.CheckVersion(number), m.VersionCheck).is_lost
 
 

@@ -6,25 +6,17 @@ first. A truncation without data falls back to comparing extents. In any other c
 wrong guess would keep old bytes or overwrite an append.
 """
 
-from collections.abc import Sequence
-
 from dfs import errors
 from dfs.client.core import Core
-from dfs.mount.changes.commit_plan import uncommitted
-from dfs.mount.changes.dirty_ranges import DirtyRanges, Range
 from dfs.mount.truncation.by_extents import TruncationByExtents, has_only_grown
 from dfs.mount.truncation.steps import LateTruncation, Steps, Truncated
 from dfs.net.parts import FileStatus
-from dfs.rules.feature_level import LEVEL_EDITS
-from dfs.runtime.log import get_logger
-
-log = get_logger(__name__)
 
 
 def commit_truncation(core: Core, late: LateTruncation, steps: Steps, earlier: Truncated) -> Truncated:
-    """Commit a truncation in the way that the cluster supports. `earlier` has the writes of an earlier attempt."""
+    """Commit a truncation. `earlier` has the writes of an earlier attempt."""
     now = earlier.status if earlier.replayed else steps.refresh()
-    strategy = (TruncationByEdits if core.has_feature_level(LEVEL_EDITS) else TruncationByExtents)(core, late, steps)
+    strategy = TruncationByEdits(core, late, steps)
     if earlier.replayed:  # the truncation has preceded them, and its repeat would take them for another client's data
         strategy.save_overwritten(earlier.replayed)
         return earlier
@@ -42,7 +34,7 @@ class TruncationByEdits(TruncationByExtents):
         try:
             return Truncated(self._steps.merge(now, emptied_revision), self._late.is_complete)
         except errors.Unsupported:
-            pass  # the other client's change precedes `LEVEL_EDITS`
+            pass  # the changes come from a saved state, and the file's edits precede the conversion of its cluster
         except errors.AccessDenied:
             if history.emptied:  # otherwise an append-only key may still write beyond the end
                 raise
@@ -55,15 +47,3 @@ class TruncationByEdits(TruncationByExtents):
             elif not (may_keep_old or has_only_grown(self._core, self._late.path, self._old)):
                 raise
         return super().commit(now)
-
-    def save_overwritten(self, committed: Sequence[Range] = ()) -> None:
-        """Store the bytes that the remaining writes replace in the trash, at their offsets, unless all are zeros."""
-        file, old = self._core.download.open(self._late.path), DirtyRanges(0)
-        parts = (part for part in uncommitted(self._late.ranges, committed) if not part.is_zero)
-        spans = [(part.offset, part.length) for part in parts if part.offset < file.status.size]
-        for (offset, _), data in zip(spans, file.read_ranges(spans), strict=True):
-            if data.count(0) < len(data):
-                old.write(offset, memoryview(data))
-        if old.written and file.status.link_count:
-            saved = self._steps.store_in_trash(file.status.path, "overwritten", file.status, old, self._late.chunk_size)
-            log.warning("mount_bytes_overwritten", path=file.status.path, saved_as=saved)

@@ -1,6 +1,6 @@
-"""Commits a delayed truncation of a file that another client has changed, before feature level 5.
+"""Commits a delayed truncation of a file that another client has changed, by comparing extents.
 
-From that level on, it only serves a file whose edits the masters have dropped, or that has too many.
+It serves a file whose edits the masters have dropped or that has too many, and a truncation that is committed again.
 """
 
 import itertools
@@ -9,14 +9,16 @@ from collections.abc import Callable, Iterator, Sequence
 from dfs import errors
 from dfs.client.core import Core
 from dfs.client.write.upload import NO_CALL
-from dfs.mount.changes.commit_plan import CONFLICTS_MAX
-from dfs.mount.changes.dirty_ranges import Part, Range
+from dfs.mount.changes.commit_plan import CONFLICTS_MAX, uncommitted
+from dfs.mount.changes.dirty_ranges import DirtyRanges, Part, Range
 from dfs.mount.truncation.extent_comparison import Erase, Replace, resolve, resolve_again
 from dfs.mount.truncation.layout import Extent, Layout, layout_of
 from dfs.mount.truncation.steps import LateTruncation, Steps, Truncated
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, FileStatus, NewExtent
-from dfs.rules.feature_level import LEVEL_COMPACTION
+from dfs.runtime.log import get_logger
+
+log = get_logger(__name__)
 
 
 class TruncationByExtents:
@@ -42,7 +44,16 @@ class TruncationByExtents:
         return Truncated(status, has_parts and self._late.is_complete)
 
     def save_overwritten(self, committed: Sequence[Range] = ()) -> None:
-        """Do nothing: the bytes that the remaining writes replace are saved only from feature level 5 on."""
+        """Store the bytes that the remaining writes replace in the trash, at their offsets, unless all are zeros."""
+        file, old = self._core.download.open(self._late.path), DirtyRanges(0)
+        parts = (part for part in uncommitted(self._late.ranges, committed) if not part.is_zero)
+        spans = [(part.offset, part.length) for part in parts if part.offset < file.status.size]
+        for (offset, _), data in zip(spans, file.read_ranges(spans), strict=True):
+            if data.count(0) < len(data):
+                old.write(offset, memoryview(data))
+        if old.written and file.status.link_count:
+            saved = self._steps.store_in_trash(file.status.path, "overwritten", file.status, old, self._late.chunk_size)
+            log.warning("mount_bytes_overwritten", path=file.status.path, saved_as=saved)
 
     def _compare_and_commit(
         self, emptied: Layout, resolver: Callable[[Layout, Layout], Replace | Erase]
@@ -69,8 +80,6 @@ def traced_layout(core: Core, path: str, old: Layout) -> Layout:
     """Return all extents of a file, without an open tail. Those that compaction has copied from the chunks of `old` are
     reported as ranges of these chunks."""
     now = layout_of(*core.download.extents(path, with_tail=False))
-    if not core.has_feature_level(LEVEL_COMPACTION):
-        return now
     origins = tuple({extent.handle for extent in old.extents if extent.handle})
     return Layout(now.status, tuple(_traced(core, now.extents, origins)))
 

@@ -1,4 +1,4 @@
-"""Conflict resolution for a delayed truncation to size 0, before the masters do it at feature level 5. Pure.
+"""Conflict resolution for a delayed truncation to size 0, if the masters cannot merge it. Pure.
 
 The truncation must remove the bytes that the file had at the time of the call, and none that another client has stored
 since. Chunks are immutable, so comparing two extent lists tells the two apart. Extents that compaction has moved

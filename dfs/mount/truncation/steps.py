@@ -1,6 +1,6 @@
 """A late truncation: a delayed truncation to size 0 of a file that another client has changed since.
 
-`by_edits` commits it, or `by_extents` before feature level 5.
+`by_edits` commits it, or `by_extents` if the masters cannot merge it.
 """
 
 from collections.abc import Callable, Iterable, Sequence

@@ -17,7 +17,6 @@ from dfs.mount.write_back.delegate import Delegate
 from dfs.mount.write_back.queue import Queued
 from dfs.net import messages as m
 from dfs.net.parts import NewChunk, NewExtent
-from dfs.rules.feature_level import LEVEL_WORKING_SETS
 from dfs.rules.small_data import INLINE_FILE_SIZE_MAX, PACK_SIZE
 from dfs.runtime.log import get_logger
 
@@ -31,7 +30,7 @@ class Batches:
     """Only the sending thread uses it."""
 
     def __init__(self, core: Core, chunk_size: int) -> None:
-        self._core, self._upload = core, core.upload.for_write_back()
+        self._upload = core.upload.for_write_back()
         self.pack_size = min(chunk_size, PACK_SIZE)
 
     def send(self, delegate: Delegate, start: int, batch: Sequence[Queued]) -> tuple[int, m.WriteBackReply]:
@@ -41,8 +40,6 @@ class Batches:
             try:
                 request = self._stored(request, batch)
             except NOT_STORED as error:
-                if not self._core.has_feature_level(LEVEL_WORKING_SETS):
-                    raise
                 log.warning("mount_batch_sent_inline", path=batch[0].change.paths[0], reason=error.message)
                 delegate.is_inline = delegate.is_ending = True
         if delegate.is_inline:

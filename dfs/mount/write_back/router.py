@@ -24,7 +24,6 @@ from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.handover.calls import CallJournal
 from dfs.mount.write_back.activity import Activity
 from dfs.mount.write_back.delegate import Delegate
-from dfs.mount.write_back.pace import QUEUE_SIZE_MAX
 from dfs.mount.write_back.plan import WITHOUT_DATA, Context, Credentials, plan
 from dfs.mount.write_back.queue import Queued
 from dfs.mount.write_back.sender import Sender
@@ -39,7 +38,6 @@ from dfs.runtime.clock import Deadline
 from dfs.system.waits import Condition
 
 QUEUED_CHANGES_MAX: Final = 2048  # a recall must be able to send them all in time; `Pace` limits their size
-QUEUED_SIZE_MAX: Final = QUEUE_SIZE_MAX  # the manual of release 0.4 names the limit in this module
 VIEW_ENTRIES_MAX: Final = 50_000  # about 30 MiB
 LOADS_MAX: Final = 8  # requests to the masters for one local answer
 DIRECT_WAIT_S: Final = 0.05  # how long a change waits for direct mutations, before it becomes one itself

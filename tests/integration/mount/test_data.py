@@ -143,7 +143,8 @@ def test_a_late_commit_yields_to_the_next_holder_of_a_lock_file(cluster, there, 
         return change(build, *arguments)
 
     with monkeypatch.context() as patch:
-        patch.setattr("dfs.mount.remote.committer.rules_for", lambda *_, **__: Rules(0, may_keep=False))
+        patch.setattr("dfs.mount.remote.committer.rules_for", lambda _changes: Rules(0))
+        patch.setattr("dfs.mount.changes.commit_plan.KEPT_EXTENTS_MAX", 0)
         patch.setattr(daemon.client.tap, "change", refuse_later_writes)
         daemon.ask(k.Release(handle))
     assert m.WriteRange in sent

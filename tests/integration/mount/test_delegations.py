@@ -521,10 +521,10 @@ def suspend(mount: Mount) -> None:
 
 
 @pytest.mark.guarantee("A lost lock on a mount is fenced")
-@pytest.mark.parametrize("restart", ["before the loss", "after the loss", "from an earlier release"])
+@pytest.mark.parametrize("restart", ["before the loss", "after the loss", "before the lock is recorded"])
 def test_a_lost_lock_is_fenced_across_a_restart(plain: Mount, there: Mount, restart: str) -> None:
     assert plain.lock() == 0
-    if restart == "from an earlier release":
+    if restart == "before the lock is recorded":
         records = plain.handover.records
         records.drop([record.slot for record in records._scan() if record.kind == HELD_LOCKS])
     if restart != "after the loss":
@@ -636,9 +636,8 @@ def test_a_file_in_a_snapshot_has_its_own_locks(plain: Mount, there: Mount, clus
             pass
 
 
-@pytest.mark.parametrize("path", ["/db", "/.snapshot/monday/db"])
-def test_a_close_releases_the_locks_taken_through_another_node(plain: Mount, cluster: MemoryCluster, path) -> None:
-    nodes, parent = plain.filesystem._nodes, k.ROOT
+def test_a_close_releases_the_locks_taken_through_another_node(plain: Mount, cluster: MemoryCluster) -> None:
+    nodes, parent, path = plain.filesystem._nodes, k.ROOT, "/.snapshot/monday/db"
     with cluster.client() as client:
         client.snapshots.create("/", "monday")
         for part in path.split("/")[1:]:
@@ -647,7 +646,7 @@ def test_a_close_releases_the_locks_taken_through_another_node(plain: Mount, clu
         assert plain.lock() == 0
         directory = nodes[plain.node].parent
         del directory.children["db"]  # as when the name has referred to another file in between
-        second = nodes.refer(directory, "db", client.stat(path), is_unique=False).id
+        second = nodes.refer(directory, "db", client.stat(path)).id
         assert second != plain.node
         plain.ask(k.Flush(plain.open(second, os.O_RDONLY), 7), second)
         assert plain.lock(owner=8) == 0

@@ -6,7 +6,7 @@ The tests call the request handlers in place of the kernel, so nothing is mounte
 import errno
 import os
 import struct
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import pytest
@@ -203,12 +203,12 @@ def test_the_lease_reports_files_and_directories_while_they_are_in_use(
     def reported() -> set[int]:
         sent.clear()
         here.filesystem._lease.renew()
-        return {inode for message in sent if isinstance(message, m.KeepOpen) for inode in message.inodes}
+        return {inode for report in sent for inode in report}
 
-    sent: list[m.Message] = []
-    ask = here.client.adapter._ask
+    sent: list[Sequence[int]] = []
+    ask = here.client.keep_open
     monkeypatch.setattr(m, "OPEN_INODES_MAX", 2)
-    monkeypatch.setattr(here.client.adapter, "_ask", lambda *call, **named: sent.append(call[0]) or ask(*call, **named))
+    monkeypatch.setattr(here.client, "keep_open", lambda inodes, *rest: sent.append(inodes) or ask(inodes, *rest))
     (opened, handle), referenced = here.create("open"), here.put("referenced", b"")
     here.put("closed", b"")
     directory = k.node_of(here.ask(k.OpenDirectory(0)))

@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from dfs.mount.fuse import protocol as k
-from dfs.mount.handover.state import HandleNote
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.mount.daemon import Server, begin
 from tests.support.mount.fuse_mounts import mounted_pair
@@ -105,15 +104,6 @@ def test_an_unknown_offset_is_an_error(reader: Reader, monkeypatch: pytest.Monke
     reader.offset = offset or reader.offset
     with pytest.raises(OSError, check=lambda error: error.errno == errno.EIO):
         reader.read()
-
-
-@pytest.mark.parametrize("count", [7, 9, 14])
-def test_a_listing_of_an_earlier_release_continues(reader: Reader, count: int) -> None:
-    note = HandleNote(k.ROOT, pages=((0, ""), (7, "06"), (14, "13")), number=1, names=tuple(NAMES[7:14]))
-    reader.server.handover.save_handle(reader.handle, 0, note)
-    reader.delete(NAMES[:count])
-    reader.server, reader.offset, reader.seen = reader.server.successor(), 2 + count, [".", ".."]
-    assert reader.finish() == NAMES[count:]
 
 
 def test_the_kernel_cache_omits_no_entry(tmp_path: Path) -> None:

@@ -9,12 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from dfs.errors import Unsupported
-from dfs.master.state.levels import LEVEL_WHITEOUTS
 from dfs.mount.handlers.names import RENAME_NOREPLACE, RENAME_WHITEOUT
-from dfs.mount.remote.client import MountClient
-from dfs.net.parts import NewAttributes
-from tests.support.in_process.commands import cluster_at_level
 from tests.support.mount.fuse_mounts import MountPair, mounted_pair
 
 pytestmark = pytest.mark.full
@@ -79,13 +74,3 @@ def test_whiteout_is_visible_immediately(pair: MountPair, flags: int, setup: str
     mode = stat.S_IFREG | 0o600 if number else stat.S_IFCHR
     found = pair.run(sys.executable, "-c", RENAME, str(flags | RENAME_WHITEOUT), cwd=directory)
     assert found.split() == [str(number), str(mode), "0", "a", "b"]
-
-
-def test_whiteout_is_not_requested_from_a_cluster_that_lacks_it(tmp_path: Path) -> None:
-    with (
-        cluster_at_level(tmp_path, LEVEL_WHITEOUTS - 1) as cluster,
-        MountClient(cluster.access(), timeout_s=30) as mount,
-    ):
-        mount.create_entry("/a", NewAttributes())
-        with pytest.raises(Unsupported, match="whiteouts require"):
-            mount.rename_with_whiteout("/a", "/b", (0, 0), overwrite=True)

@@ -11,7 +11,6 @@ import pytest
 
 from dfs import errors
 from dfs.client.rpc.masters import Masters
-from dfs.master.state.levels import LEVEL_ATTRIBUTES, LEVEL_INODES
 from dfs.mount.data import content
 from dfs.mount.fuse import protocol as k
 from dfs.mount.handlers.file_io import KEEP_SIZE, PUNCH_HOLE
@@ -19,7 +18,6 @@ from dfs.net import messages as m
 from dfs.net.parts import KEPT_EXTENTS_MAX, KEPT_NUMBER, NewAttributes, NewExtent
 from dfs.rules import acl
 from tests.support.in_process.cluster import MemoryCluster
-from tests.support.in_process.commands import cluster_at_level
 from tests.support.mount.counting import CountedMachine
 from tests.support.mount.machine import Machine
 from tests.support.mount.requests import acl_of, setattr_, stat
@@ -229,16 +227,12 @@ def test_a_mode_is_sent_if_the_file_is_closed_while_it_is_confirmed(here, monkey
     assert here.client.stat("/closed").ctime_us > created_us
 
 
-@pytest.mark.parametrize("level", [LEVEL_ATTRIBUTES, LEVEL_INODES])
-def test_a_deleted_file_with_a_new_ctime_closes(tmp_path, level):
-    with cluster_at_level(tmp_path, level) as cluster, cluster.client() as other:
-        here = Machine(cluster)
-        node, handle = here.create("deleted")
-        here.ask(setattr_(k.SET_MODE, mode=0o644), node)
-        other.delete("/deleted", skip_trash=True)
-        here.close(handle)
-        here.end()
-        assert not other.exists("/deleted")
+def test_a_deleted_file_with_a_new_ctime_closes(here, other):
+    node, handle = here.create("deleted")
+    here.ask(setattr_(k.SET_MODE, mode=0o644), node)
+    other.delete("/deleted", skip_trash=True)
+    here.close(handle)
+    assert not other.exists("/deleted")
 
 
 REMOTE_CHANGES = {

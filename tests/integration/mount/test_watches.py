@@ -164,15 +164,6 @@ def test_a_new_daemon_watches_the_inherited_nodes(cluster, mount, other, top, mo
         successor.end()
 
 
-def test_a_leader_without_watches_is_asked_once_and_reports_everything(mount, other, top):
-    mount.filesystem._feed._disconnect("another leader")
-    fail_next_registration(mount, errors.Unsupported("an earlier release"))
-    mount.poll_feed()
-    fail_next_registration(mount, AssertionError("asked again"))
-    mount.look("a")
-    assert reported(mount, other, top) == "ab"
-
-
 @pytest.mark.parametrize("is_locking", [False, True])
 def test_a_new_node_is_registered_without_waiting_for_a_poll(cluster, other, top, monkeypatch, is_locking):
     if is_locking:

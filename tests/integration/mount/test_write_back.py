@@ -30,7 +30,7 @@ from dfs.rules import acl
 from dfs.testing.cluster import wait_until
 from tests.support.credentials import both_credentials
 from tests.support.in_process.cluster import MemoryCluster
-from tests.support.in_process.commands import Dfs, cluster_at_level
+from tests.support.in_process.commands import Dfs
 from tests.support.mount.daemon import Server
 from tests.support.mount.requests import errno_of, resolve, setattr_
 
@@ -214,14 +214,6 @@ def test_nothing_is_deferred_without_a_lease_or_under_a_lock(cluster, here, monk
     here.ask(k.SetLock(handle, 7, 0, LOCK_END - 1, k.EXCLUSIVE, 1, True, is_waiting=False), here.node("open"))
     here.put("under a lock", b"1")
     assert stored(cluster)["under a lock"] == 1
-
-
-def test_nothing_is_deferred_before_the_upgrade_is_finished(tmp_path):
-    with cluster_at_level(tmp_path, 3) as cluster:
-        here = Mount(cluster)
-        here.put("f", b"data")
-        here.end()
-        assert stored(cluster) == {"f": 4}
 
 
 @both_credentials

@@ -6,8 +6,6 @@ from itertools import product
 import pytest
 
 from dfs import errors
-from dfs.client.core import Core
-from dfs.master.state.levels import LEVEL_EDITS
 from dfs.mount.fuse import protocol as k
 from dfs.mount.handover.calls import CallJournal
 from dfs.net import messages as m
@@ -15,7 +13,7 @@ from tests.support.mount.failed_close import lose_replies, truncate
 
 pytestmark = pytest.mark.long
 
-EDITS = ("known", "level 4", "dropped")
+EDITS = ("known", "dropped")
 COMMITS = ("running", "request lost", "reply lost")
 ENDS = ("fsync", "handover", "failed close", "failed close and handover")
 CHANGES = {
@@ -31,9 +29,7 @@ def store_the_draft(failed):
 
 
 def limit_edits(monkeypatch, edits):
-    if edits == "level 4":
-        monkeypatch.setattr(Core, "has_feature_level", lambda _, level: level < LEVEL_EDITS)
-    elif edits == "dropped":
+    if edits == "dropped":
         monkeypatch.setattr("dfs.master.state.content.delayed_truncation.STEPS_MAX", -1)
 
 
@@ -108,7 +104,6 @@ def stored(failed):
     [
         *product(EDITS, COMMITS, ["append"], ENDS),
         *product(["known"], COMMITS, ["put", "write"], ENDS),
-        *product(["level 4"], COMMITS[:2], ["put", "write"], ENDS),
     ],
 )
 def test_the_write_is_merged_with_what_the_truncation_has_kept(failed, monkeypatch, edits, commit, change, end):
@@ -147,14 +142,6 @@ def test_the_write_precedes_appends_if_the_truncation_has_removed_only_dirty_dat
     assert stored(failed) == (b"newAFTER", {})
 
 
-def test_the_write_precedes_appends_after_an_upgrade(failed, monkeypatch):
-    with monkeypatch.context() as patch:
-        limit_edits(patch, "level 4")
-        handle = write_behind_truncation(failed, "running", "append")
-    failed.server.ask(k.Fsync(handle))
-    assert stored(failed) == (b"newAFTER", {})
-
-
 @pytest.mark.parametrize(("change", "content", "copy"), [("append", b"newER", b"AFT"), ("put", b"new45678", b"123")])
 def test_the_write_saves_what_it_replaces_if_the_edits_are_dropped_meanwhile(failed, change, content, copy):
     handle = write_behind_truncation(failed, "running", change)
@@ -172,7 +159,7 @@ def test_appends_stay_in_place_once_another_client_has_written_into_them(failed,
     assert stored(failed) == (b"new4R", {"overwritten": b"AFT"} if edits == "dropped" else {})
 
 
-@pytest.mark.parametrize(("edits", "change"), [*product(EDITS, ["append"]), *product(EDITS[:2], ["put", "write"])])
+@pytest.mark.parametrize(("edits", "change"), [*product(EDITS, ["append"]), *product(["known"], ["put", "write"])])
 def test_an_append_after_a_failed_close_does_not_supersede_the_write(failed, other, monkeypatch, edits, change):
     limit_edits(monkeypatch, edits)
     fail_close(failed, write_behind_truncation(failed, "running", change))

@@ -24,7 +24,7 @@ def send(file: bytearray, write: Write, rules: Rules) -> None:
         parts, rules, CHUNK_SIZE, lambda data: NewChunk(ChunkHandle(b""), len(data), 0, (), bytes(data))
     )
     numbers = [extent.chunk for extent in extents]
-    assert numbers.count(KEPT_NUMBER) <= (3 if rules.may_keep else 0)
+    assert numbers.count(KEPT_NUMBER) <= 3
     assert numbers.count(HOLE_NUMBER) <= 2
     assert sum(length for _, length in write.filled) <= 20
     assert all(0 < chunk.length <= CHUNK_SIZE for chunk in chunks)
@@ -39,15 +39,14 @@ def send(file: bytearray, write: Write, rules: Rules) -> None:
     assert offset == parts[-1].end
 
 
-@pytest.mark.parametrize("may_keep", [False, True])
-def test_random_changes_are_stored_exactly(monkeypatch: pytest.MonkeyPatch, may_keep: bool) -> None:
+def test_random_changes_are_stored_exactly(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in ("KEPT_EXTENTS_MAX", 3), ("HOLES_MAX", 2), ("READ_SIZE_MAX", 20), ("GAP_SIZE_MAX", 8):
         monkeypatch.setattr(commit_plan, name, value)
     monkeypatch.setattr(commit_plan, "GAP_COST_MIN", 2)
     monkeypatch.setattr(shared_chunks, "COPIED_SIZE_MAX", 10)
     for seed in range(500):
         rng = random.Random(seed)
-        rules, base = Rules(rng.choice([2, 8]), may_keep), rng.randbytes(rng.choice([0, 150, 400]))
+        rules, base = Rules(rng.choice([2, 8])), rng.randbytes(rng.choice([0, 150, 400]))
         changes, expected, theirs = DirtyRanges(len(base)), bytearray(base), bytearray(rng.randbytes(500))
         contended = theirs.copy()
         for _ in range(rng.randrange(60)):

@@ -3,7 +3,6 @@
 import itertools
 import threading
 import time
-from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
@@ -15,7 +14,6 @@ from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.fuse import protocol
 from dfs.mount.fuse.invalidation import Invalidator
 from dfs.mount.handlers.names import TRACKED_VALID_S
-from dfs.mount.legacy.path_adapter import PathAdapter
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind
 from dfs.testing.cluster import wait_until
@@ -26,8 +24,6 @@ NOTIFICATION = b"".join(protocol.invalidate_entry(protocol.ROOT, "name"))
 class Masters:
     """Returns or raises the given replies in turn."""
 
-    adapter = SimpleNamespace(has_inodes=False)
-
     def __init__(self, *answers: m.FollowChangesReply | Exception) -> None:
         self.answers = list(answers)
 
@@ -37,9 +33,12 @@ class Masters:
             raise answer
         return answer
 
+    def watch_inodes(self, *_: object, is_new: bool = False) -> m.FollowChangesReply:
+        return m.FollowChangesReply(7, 1, (), False)
+
 
 @pytest.mark.parametrize(
-    "error", [ProtocolError("an earlier release"), ConnectionFailed("no answer"), ValueError("a bug")]
+    "error", [ProtocolError("a damaged reply"), ConnectionFailed("no answer"), ValueError("a bug")]
 )
 @pytest.mark.parametrize("is_heard", [False, True])
 def test_everything_is_invalidated_when_the_feed_fails(
@@ -79,20 +78,6 @@ def test_only_unrelated_changes_delay_the_next_poll(
     assert pauses == [feed.UNAFFECTED_PAUSE_S if is_paused else feed.RETRY_S]
 
 
-@pytest.mark.parametrize("path", ["/all", "/all/projects"])
-def test_a_move_of_the_mounted_directory_is_a_gap_before_feature_level_3(path: str) -> None:
-    nodes = Nodes(FileStatus("/all/projects", Kind.DIRECTORY, 0, 0, 0, 1, 0, 0, 0))
-    assert translated(nodes, path, "/else").is_gap
-    assert translated(nodes, "/else") == m.FollowChangesReply(7, 1, ("/else",), False)
-
-
-def translated(nodes: Nodes, *paths: str) -> m.FollowChangesReply:
-    unused: Any = SimpleNamespace(call=None)
-    adapter = PathAdapter(None, 1.0, unused)
-    adapter.attach(nodes, lambda: None, has_inodes=False)
-    return adapter.with_inodes(m.FollowChangesReply(7, 1, paths, False))
-
-
 def test_a_blocked_directory_does_not_delay_invalidations_in_another() -> None:
     nodes = Nodes(FileStatus("/", Kind.DIRECTORY, 0, 0, 0, 1, 0, 0, 0))
     parents = [
@@ -120,14 +105,6 @@ def test_a_blocked_directory_does_not_delay_invalidations_in_another() -> None:
         hearing.join()
     following.close()
     wait_until(lambda: slow in notifications, 30, "both directories are invalidated")
-
-
-def test_a_changed_path_resolves_past_an_ancestor_of_the_same_name() -> None:
-    nodes = Nodes(FileStatus("/", Kind.DIRECTORY, 0, 0, 0, 1, 0, 0, 0))
-    node = nodes.root
-    for inode, name in enumerate("aba", 2):
-        parent, node = node, nodes.refer(node, name, FileStatus(name, Kind.DIRECTORY, 0, 0, 0, inode, 0, 0, 0))
-    assert translated(nodes, "/a/b/a").inodes == ((parent.inode, "a", node.inode),)
 
 
 def test_invalidations_are_sent_when_no_thread_can_start(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -201,7 +178,7 @@ def test_a_sweep_skips_the_files_whose_entries_have_expired() -> None:
 
 def test_a_poll_has_more_time_only_while_nothing_is_cached() -> None:
     error, gap = ConnectionFailed("no answer"), m.FollowChangesReply(7, 1, (), True)
-    client = Mock(adapter=Masters.adapter)
+    client = Mock()
     client.changes_since.side_effect = [error, error, gap, ValueError("ends the thread")]
     nodes = Nodes(FileStatus("/", Kind.DIRECTORY, 0, 0, 0, 1, 0, 0, 0))
     following = feed.ChangeFeed(client, nodes, lambda _parts: None)

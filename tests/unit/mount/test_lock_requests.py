@@ -53,9 +53,7 @@ def test_an_unlock_during_an_outage_is_sent_later(monkeypatch: pytest.MonkeyPatc
     nobody: Any = None
     holder, told = LockHolder(nobody, nobody, 1), list[object]()
     nodes = Nodes(FileStatus("/", Kind.DIRECTORY, 0, 0, 0, 1, 0, 0, 0))
-    client: Any = SimpleNamespace(
-        lock_holder=holder, delegations=SimpleNamespace(), adapter=SimpleNamespace(has_inodes=True)
-    )
+    client: Any = SimpleNamespace(lock_holder=holder, delegations=SimpleNamespace())
     delegating = DelegatingHolder(client, HandoverState(), nobody)
     requests = LockRequests(
         delegating, nodes, lambda _: None, dict.fromkeys((k.Flush, k.Release), lambda *_: ()), read_start=None

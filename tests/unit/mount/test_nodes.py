@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from dfs.errors import Conflict
-from dfs.mount.cache.nodes import YOUNG_S, Nodes
+from dfs.mount.cache.nodes import NOWHERE, YOUNG_S, Nodes
 from dfs.mount.handover.records import make_memory
 from dfs.mount.handover.state import HandoverState
 from dfs.net.parts import FileStatus, Kind
@@ -38,16 +38,24 @@ def test_there_is_one_node_per_inode() -> None:
     assert (first.names(), second.names()) == ([(nodes.root, "link")], [(nodes.root, "f")])
 
 
+def test_a_node_becomes_stale_when_the_root_takes_its_inode() -> None:
+    nodes = Nodes(status(1, Kind.DIRECTORY, "/a"))
+    inner = nodes.refer(nodes.root, "b", moved := status(2, Kind.DIRECTORY))
+    nodes.rebind_root(moved)
+    assert (inner.path, nodes.changed_remotely(2)) == (NOWHERE, nodes.root)
+    nodes.rebind_root(status(3, Kind.DIRECTORY))
+    assert nodes.refer(nodes.root, "c", moved).id != inner.id
+
+
 def test_a_successor_knows_all_names_and_paths() -> None:
     memory = make_memory()
     root = status(1, Kind.DIRECTORY, "/")
     nodes = Nodes(root, HandoverState(memory))
     snapshots = nodes.refer(nodes.root, ".snapshot", status(9, Kind.DIRECTORY))
     made = [snapshots, nodes.refer(snapshots, "s", root), *(nodes.refer(nodes.root, name, status(2)) for name in "ab")]
-    made.append(nodes.refer(nodes.root, "twin", status(2), is_unique=False))
     successor = Nodes(root, HandoverState(memory))
     os.close(memory)
-    assert len({node.path for node in made}) == 4
+    assert len({node.path for node in made}) == 3
     for node in made:
         restored = successor[node.id]
         assert (restored.path, restored.salt) == (node.path, node.salt)

@@ -1,4 +1,4 @@
-"""Requests that behave the same by inode as through the path adapter of feature level 2.
+"""Requests reach their file or directory after other clients have renamed or replaced it.
 
 The tests call the request handlers in place of the kernel, so nothing is mounted.
 """
@@ -15,7 +15,6 @@ import pytest
 from dfs.client import DfsClient
 from dfs.config import MIB
 from dfs.mount.fuse import protocol as k
-from dfs.rules.feature_level import LEVEL
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.mount.machine import MANUAL_FEED, Machine
 from tests.support.mount.remote_changes import entries, replace
@@ -24,19 +23,15 @@ from tests.support.mount.requests import errno_of, read, resolve
 pytestmark = pytest.mark.long
 
 
-@pytest.fixture(params=[2, LEVEL], ids=["by path", "by inode"])
-def cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[MemoryCluster]:
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("dfs.master.admin.upgrade.LEVEL", request.param)
-        running = MemoryCluster(tmp_path)
-    with running:
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[MemoryCluster]:
+    with MemoryCluster(tmp_path) as running:
         yield running
 
 
 @pytest.fixture
 def here(cluster: MemoryCluster) -> Iterator[Machine]:
     machine = Machine(cluster, features=MANUAL_FEED, memory_size=MIB)
-    assert machine.client.adapter.has_inodes == (cluster.masters[0].state.level > 2)
     yield machine
     machine.end()
 
