@@ -63,7 +63,7 @@ class UploadExpiryTask:
             deletion = m.Delete(_new_call(), path, recursive=True, skip_trash=True, inode=inode)
             await self._change(deletion, "unfinished_upload_expired")
         for path, inode in exposed:
-            if (path, inode) not in expired:
+            if (path, inode) not in expired and not self._state.parts.snapshots.is_in_mirror(path):
                 chmod = m.SetAttributes(_new_call(), path, NewAttributes(mode=0o700), inode=inode)
                 await self._change(chmod, "unfinished_upload_made_private")
 

@@ -191,8 +191,9 @@ def keep_directory(parts: StateParts, command: m.KeepDirectory) -> m.Done:
     resolved, node = existing(parts, command.path)
     if not isinstance(node, Directory):
         raise errors.NotADirectory(f"{shown(command.path)} is a file")
-    node.attributes = with_xattr(node.attributes, *USED)
-    parts.namespace.changed(resolved)
+    if not parts.snapshots.is_in_mirror(command.path):
+        node.attributes = with_xattr(node.attributes, *USED)
+        parts.namespace.changed(resolved)
     return m.Done()
 
 

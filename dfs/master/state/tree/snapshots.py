@@ -65,6 +65,10 @@ class SnapshotTable:
             if found.origins and not found.origins[last_pulled(found.origins)].is_promoted:
                 yield path
 
+    def is_in_mirror(self, path: str) -> bool:
+        """Return whether the next pull would revert a change at a path."""
+        return any(is_below(path, mirror) for mirror in self.mirrors())
+
     def roots(self) -> Iterator[tuple[str, str, int, Directory]]:
         """Yield (directory, name, created_ms, root) for each snapshot, sorted by directory and name."""
         for path, snapshot_dir in self.snapshot_dirs():
