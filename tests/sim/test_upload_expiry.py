@@ -33,3 +33,15 @@ async def test_only_an_abandoned_upload_expires(cluster):
     assert not exists(cluster, f"/z/deep/{upload_name('abandoned')}")
     assert all(exists(cluster, path) for path in (*others, "/z/deep", saved("/d", "running")))
     await cluster.settle(lambda: cluster.holders(handle))
+
+
+@simulated("abc")
+async def test_the_uploads_of_the_previous_release_become_private(cluster):
+    def mode(path):
+        return cluster.parts.namespace.node_at(path).attributes.mode & 0o777
+
+    await cluster.put(saved("/d", "big"), [100])
+    await cluster.put(f"/d/{upload_name('big')}/notes", [100])  # so that it does not expire
+    await cluster.put("/d/.s3-uploads/id/00001", [100])
+    await cluster.step(UPLOAD_KEPT_S)
+    assert [mode(path) for path in ("/d", "/d/.s3-uploads", f"/d/{upload_name('big')}")] == [0o755, 0o700, 0o700]

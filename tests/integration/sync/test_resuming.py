@@ -4,7 +4,6 @@ import fcntl
 import io
 import os
 import stat
-import struct
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -23,7 +22,6 @@ from dfs.errors import (
     QuotaExceeded,
 )
 from dfs.net.parts import NewAttributes
-from dfs.rules import acl
 from dfs.rules.partial_names import KEPT_S, partial_file_name, upload_name
 from dfs.sync.resume import leftovers
 from tests.support.doubles.local_file_system import without_unnamed_files
@@ -164,19 +162,16 @@ def test_resumed_upload_changes_the_target_as_a_put_does(client, source, attribu
     assert state("/d/big") == state("/d/plain")
 
 
-def test_saved_data_of_a_public_file_does_not_stop_other_users_programs(admin, source):
+def test_saved_data_is_private_until_it_is_published(admin, source, target):
+    source.chmod(0o644)
     interrupt(admin, "upload", source, "/d/big", after=3 * MIB)
-    assert [stat.S_IMODE(status.mode) for _, status in admin.walk("/d")] == [0o755, 0o644]
-
-
-@pytest.mark.parametrize("denied", ["group", "user"])
-def test_saved_data_is_private_if_its_target_denies_anyone(admin, source, denied):
-    admin.put(b"old", "/d/big", attributes=NewAttributes(0o604))
-    if denied == "user":
-        entries = ((1, 6, -1), (2, 0, 12), (4, 4, -1), (0x10, 4, -1), (0x20, 4, -1))  # tag, permissions and ID
-        admin.setxattr("/d/big", acl.ACCESS, acl.VERSION + b"".join(struct.pack("<HHi", *it) for it in entries))
-    interrupt(admin, "upload", source, "/d/big", after=3 * MIB)
-    assert stat.S_IMODE(admin.stat(f"/d/{UPLOAD}/{DOWNLOAD}").mode) == 0o600
+    assert [stat.S_IMODE(status.mode) for _, status in admin.walk("/d")] == [0o700, 0o600]
+    CountedTransfer(admin).upload(source, "/d/big")
+    assert stat.S_IMODE(admin.stat("/d/big").mode) == 0o644
+    interrupt(admin, "download", "/d/big", target, after=3 * MIB)
+    assert stat.S_IMODE(target.with_name(DOWNLOAD).stat().st_mode) == 0o600
+    CountedTransfer(admin).download("/d/big", target)
+    assert stat.S_IMODE(target.stat().st_mode) == 0o644
 
 
 def test_sync_with_delete_keeps_the_saved_data_of_an_excluded_file(admin, source, target):

@@ -155,6 +155,8 @@ def test_events_of_random_lookups_apply_in_order_and_end_with_the_tree(seed):
         (feed((1, "other", OUTSIDE), (OUTSIDE, "f", 20), (0, "", 20), named=("/other/f",)), []),
         (feed((0, "", SUB), (0, "", TOP), (SUB, "", 0), named=("/w", "/w/d")), []),
         (feed((TOP, ".s3-uploads", 20), (TOP, ".snapshot", 0)), []),
+        (feed((TOP, ".a.0123456789ab.dfs-part", 20), (TOP, ".a.0123456789ab.upload.dfs-part", 21)), []),
+        (feed((TOP, ".a.dfs-part", 20)), ["/w/.a.dfs-part"]),
     ],
 )
 def test_only_the_paths_that_a_change_concerns_are_looked_up(schedule, reply, due):

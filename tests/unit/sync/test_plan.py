@@ -136,6 +136,11 @@ def test_delete_first_removes_the_saved_data_that_the_sync_does_not_continue() -
     ]
 
 
+def test_multipart_uploads_are_not_entered_even_if_both_sides_have_them() -> None:
+    listing = {".s3-uploads": DIRECTORY, "d": DIRECTORY}
+    assert [step.path for step in plan_directory(listing, listing, PlanOptions(deletes=True))] == ["d"]
+
+
 def test_unfinished_transfers_do_not_count_in_the_checks_of_delete() -> None:
     def plan(source, target):
         options = PlanOptions(deletes=True, is_target_local=True)
