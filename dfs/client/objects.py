@@ -10,7 +10,6 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from dfs import paths
-from dfs.client.calls.versioned_directories import versions_unsupported
 from dfs.client.namespace import NamespaceCalls, core_of
 from dfs.client.parallel import Cancellation, in_order
 from dfs.client.plan import located_in
@@ -27,7 +26,6 @@ from dfs.errors import (
     LinkLoop,
     NotADirectory,
     NotFound,
-    Unsupported,
 )
 from dfs.net import messages as m
 from dfs.net.directory_keys import is_directory_key
@@ -35,7 +33,6 @@ from dfs.net.messages import ABSENT, FileRange
 from dfs.net.parts import FileFailure, FileStatus, NewAttributes
 from dfs.net.stamps import NULL_ID, LockMode, Stamp, VersionLock, stamp_of, stored_stamp
 from dfs.rules.checksum import Buffer
-from dfs.rules.feature_level import LEVEL_OBJECTS, LEVEL_VERSIONS
 from dfs.rules.ids import ChunkHandle
 from dfs.rules.key_order import common_prefix, start_after
 from dfs.rules.partial_names import is_in_saved_upload
@@ -90,7 +87,7 @@ class VersionPage:
 
 
 class ObjectTree:
-    """The files below the directory `root`, addressed by key; see `DfsClient.objects`. It needs feature level 3.
+    """The files below the directory `root`, addressed by key; see `DfsClient.objects`.
 
     A key is a normalized relative path; one that ends with a slash is a directory. No call follows a symbolic link or
     creates `root`. Other missing directories are created as needed, and are removed with their last entry.
@@ -105,10 +102,6 @@ class ObjectTree:
 
     def __init__(self, client: NamespaceCalls, root: str) -> None:
         self._core, self.root, self._depth = core_of(client), root, len(paths.split(root))
-        if not self._core.has_feature_level(LEVEL_OBJECTS):
-            raise Unsupported(
-                f"objects require feature level {LEVEL_OBJECTS}; upgrade all nodes, then run `dfs admin finish-upgrade`"
-            )
 
     def path_of(self, key: str) -> str:
         """Return the path of a key; raise `InvalidName` if the key is not normalized."""
@@ -130,7 +123,8 @@ class ObjectTree:
         if not reply.is_open:
             return reply.status
         path = reply.status.path
-        for tail in self._core.ask(m.Locate(path, 0, takes_inline=True, knows_holes=True), m.LocateReply).tail:
+        request = m.Locate(path, takes_inline=True, knows_holes=True, offset=0)
+        for tail in self._core.ask(request, m.LocateReply).tail:
             self._core.ask(m.CloseTail(path, tail.handle), m.Done)
         return self._stat(key, 0, accepts).status
 
@@ -214,9 +208,8 @@ class ObjectTree:
     ) -> VersionPage:
         """Like `list_keys`, with all versions and delete markers. With `is_exact`, list only the key `prefix`.
 
-        `after` is a key and a version ID, or a key and "" to skip all of its versions. This needs feature level 6.
+        `after` is a key and a version ID, or a key and "" to skip all of its versions.
         """
-        self._require_versions()
         above, (key, after_id) = prefix[: prefix.rfind("/") + 1], after
         if "\0" in key or not key.startswith(prefix) or common_prefix(key, prefix, delimiter):
             after_id = ""
@@ -246,10 +239,6 @@ class ObjectTree:
             return self.path_of(above) if above else self.root
         except InvalidName:
             return None
-
-    def _require_versions(self) -> None:
-        if not self._core.has_feature_level(LEVEL_VERSIONS):
-            raise versions_unsupported()
 
     def _sealed_page[PageT: m.ListObjectsReply](self, request: m.ListObjects, kind: type[PageT]) -> PageT:
         """Return a page of a listing, after sealing the open tails of its files.
@@ -336,12 +325,11 @@ class ObjectTree:
         skip_trash: bool = False,
         bypass: bool = False,
     ) -> list[DfsError | str]:
-        """Delete up to 1,000 versions and keys by their full paths, in order. This needs feature level 6.
+        """Delete up to 1,000 versions and keys by their full paths, in order.
 
         Return for each its error, or else the ID of the delete marker that it added or deleted, or "". A locked version
         gives `NotPermitted`. `bypass` overrides the governance mode, for which an access key needs the govern right.
         """
-        self._require_versions()
         request = m.DeleteVersions(NO_CALL, tuple(entries), self._depth, skip_trash, bypass)
         try:
             reply = self._core.change(lambda call: replace(request, call=call), m.DeleteVersionsReply)
@@ -366,7 +354,6 @@ class ObjectTree:
 
         Raise `NotPermitted` if that weakens its lock. `bypass` permits it for a legal hold and the governance mode.
         """
-        self._require_versions()
         path, depth = self.path_of(key), self._depth
         request = m.ChangeVersion(NO_CALL, path, depth, version_id, retention, is_held, tuple(xattrs), bypass)
         return self._core.change(lambda call: replace(request, call=call), m.StatReply).status
@@ -401,8 +388,6 @@ class ObjectTree:
     def _commit(
         self, key: str, attributes: NewAttributes | None, version: int, lock: VersionLock | None
     ) -> m.CommitFile:
-        if lock is not None:
-            self._require_versions()
         if key.endswith("/"):
             raise InvalidArgument(f"{key!r} ends with a slash, so it is a directory and cannot have content")
         new, replication = self._core.new_attributes(attributes), self._core.replication
@@ -425,8 +410,6 @@ class ObjectTree:
 async def try_stat(client: NamespaceCalls, root: str, key: str) -> FileStatus | None:
     """`ObjectTree.head` for an event loop. Return None unless one request settles it; then call that method."""
     core = core_of(client)
-    if not core.knows_feature_level(LEVEL_OBJECTS):
-        return None
     path = ObjectTree(client, root).path_of(key)
     reply = await core.leader_channel().ask(m.Stat(path, 0, is_itself=True), m.StatReply)
     return reply.status if reply and not reply.is_open and _is_object(key, path, reply.status) else None
@@ -438,7 +421,7 @@ async def try_open(client: NamespaceCalls, root: str, key: str) -> DfsFile | Non
     Reads of the file block as usual.
     """
     core = core_of(client)
-    if not core.knows_feature_level(LEVEL_OBJECTS) or key.endswith("/"):
+    if key.endswith("/"):
         return None
     path = ObjectTree(client, root).path_of(key)
     reply = await core.leader_channel().ask(opening_request(path), m.LocateReply)

@@ -28,7 +28,6 @@ from dfs.client.write.sparse import FileData, extents_around, select_holes
 from dfs.net import messages as m
 from dfs.net.parts import CallId, FileStatus, Kind, NewChunk, PackedFile
 from dfs.rules.checksum import BLOCK_SIZE, crc32c
-from dfs.rules.feature_level import LEVEL_HOLES
 from dfs.rules.formatting import shell_quote, size_text
 from dfs.rules.ids import ChunkHandle, ServerId, SessionId
 from dfs.runtime.clock import random_fraction, running_s
@@ -99,19 +98,16 @@ class Upload(Caller):
         writer: ChunkWriter,
         reserve: ChunkReserve,
         parallel: int,
-        may_store_holes: bool = True,
     ) -> None:
-        """`may_store_holes` is false if the cluster serves format 1 clients, which cannot read sparse files."""
         super().__init__(masters, calls, timeout_s)
         self._writer = writer
         self._reserve = reserve
-        self._may_store_holes = may_store_holes
         self._parallel = min(2, parallel)  # concurrent chunks; each already involves several servers
 
     def for_write_back(self) -> Upload:
         """Return an uploader for the batches of a mount, which the refused uploads of its access key cannot block."""
         reserve = self._reserve.for_write_back()
-        return Upload(self._masters, self._calls, self._timeout_s, self._writer, reserve, 1, self._may_store_holes)
+        return Upload(self._masters, self._calls, self._timeout_s, self._writer, reserve, 1)
 
     def store(
         self,
@@ -183,10 +179,6 @@ class Upload(Caller):
         self.check(commit, size, replication)
         return Allocator(self._reserve, replication, self._timeout_s)
 
-    def require_attributes(self) -> None:
-        """Raise `Unsupported` at feature level 1, where masters ignore attributes and preconditions."""
-        self._require_attributes()
-
     def inline_size_max(self, replication: int) -> int:
         """Return the largest chunk that `store_pack` leaves to the masters; 0 if they take none."""
         return self._reserve.inline_size_max(replication)
@@ -247,7 +239,7 @@ class Upload(Caller):
             return self.store_part(part, name, allocator, lambda _sent: None, cancellation)
 
     def store_small_file(self, data: memoryview, name: str, replication: int) -> NewChunk:
-        """Like `store_pack`, for a whole file of a mount at feature level 3, which has a higher inline limit."""
+        """Like `store_pack`, for a whole file of a mount, which has a higher inline limit."""
         if len(data) <= m.INLINE_FILE_SIZE_MAX and self._reserve.inline_size_max(replication):
             return inline_chunk(bytes(data))
         return self.store_pack(data, name, replication, Cancellation())
@@ -361,9 +353,9 @@ class Upload(Caller):
         return chunks, holes
 
     def _holes(self, file: SourceFile, allocator: Allocator) -> list[range]:
-        """Return the holes to preserve: none if the cluster cannot store them, and no more than a commit can take."""
-        holes = select_holes(file.holes(), file.fraction) if self._may_store_holes else []
-        if not holes or not self._has_feature_level(LEVEL_HOLES):
+        """Return the holes to preserve, or none if they are more than a commit can take."""
+        holes = select_holes(file.holes(), file.fraction)
+        if not holes:
             return []
         chunk_count = (file.size - sum(map(len, holes))) // allocator.chunk_size() + 1
         return holes if chunk_count + 2 * len(holes) <= m.COMMIT_CHUNKS_MAX else []

@@ -41,7 +41,6 @@ from dfs.master.state.queries.unfinished import naming_unfinished
 from dfs.master.state.tree.key_trash import EarlyExpiry
 from dfs.net import messages as m
 from dfs.net.aio.server import CONNECTIONS_MAX, DirectFuture, RequestContext
-from dfs.net.parts import CallId
 from dfs.net.security.auth import ClusterKey
 from dfs.net.security.caller import Caller, KeyGate
 from dfs.net.security.forwarding import HttpOrigin, is_authentic
@@ -88,7 +87,7 @@ class AccessControl:
         self._in_progress: Counter[bytes] = Counter()  # requests by key ID
         self._in_progress_count = 0  # their sum
         # The audited calls in progress, each with what it has applied: the changes of a batch, and then itself.
-        self._applied: dict[CallId, list[m.Message]] = {}
+        self._applied: dict[tuple[bytes, int], list[m.Message]] = {}
         self.gate = KeyGate(self._admit_connection, self._record_refusal)
         self.feeds = KeyFeeds(state, leadership, clock)
 
@@ -243,8 +242,8 @@ class AccessControl:
         """Note an applied command, whose paths are resolved. None means that the whole state was replaced."""
         if self.feeds:
             self.feeds.record(command)
-        if self._applied and isinstance(command, m.Mutation) and command.call in self._applied:
-            self._applied[command.call].append(command)
+        if self._applied and isinstance(command, m.Mutation) and _identity(command) in self._applied:
+            self._applied[_identity(command)].append(command)
 
     @request(m.ForwardedMutation, paths={}, rights=NODE_ONLY, is_audited=True, is_counted=True)
     def unwrap(
@@ -273,13 +272,13 @@ class AccessControl:
 
     def _expect(self, request: m.Message) -> None:
         if isinstance(request, m.Mutation) and _is_audited(request):
-            self._applied.setdefault(request.call, [])
+            self._applied.setdefault(_identity(request), [])
 
     def _audited(self, request: m.Message, context: RequestContext, reply: m.Message) -> m.Message:
         if isinstance(reply, m.ErrorReply) and reply.details.get(IN_PROGRESS) == "joined":
             return reply  # the start and the result of a task are recorded
         if _is_audited(request) or (isinstance(reply, m.ErrorReply) and reply.code in DENIALS):
-            applied = self._applied.pop(request.call, None) if isinstance(request, m.Mutation) else None
+            applied = self._applied.pop(_identity(request), None) if isinstance(request, m.Mutation) else None
             origin = context.origin if isinstance(context, ForwardedContext) else None
             for one in applied or [request]:
                 self._record(context.caller, context.peer, one, reply, origin)
@@ -290,6 +289,11 @@ class AccessControl:
     ) -> None:
         key = self._state.parts.keys.get(caller.key_id)
         self._audit.record(caller, None if key is None else key.name, peer, request, reply, origin)
+
+
+def _identity(mutation: m.Mutation) -> tuple[bytes, int]:
+    """Return what identifies a call. The other fields of its ID differ between a batch and its changes."""
+    return mutation.call.session, mutation.call.sequence
 
 
 def _answered(reply: m.Message) -> Awaitable[m.Message]:

@@ -88,7 +88,7 @@ def cases(user: User, d: str, inode: int) -> list[tuple[str, m.Message]]:
         ("l", m.ListTrash()),
         ("l", m.FollowChanges(0, 0, user.session, 0)),
         ("l", m.WatchInodes(0, 0, user.session, 0, (), 0, True)),
-        ("l", m.FindFiles((m.SeenFile("/", (inode,)),))),
+
         ("r", m.TraceExtents((), ())),
         ("r", m.CheckVersion(1)),
         ("r", m.SummarizeEdits(f, 1)),
@@ -179,7 +179,7 @@ def is_denied(reply: m.Message) -> bool:
 
 
 def has_path(request: m.Message) -> bool:
-    return not PATH_FIELDS.isdisjoint(request.__struct_fields__) and not isinstance(request, m.FindFiles)
+    return not PATH_FIELDS.isdisjoint(request.__struct_fields__)
 
 
 def test_every_request_that_a_key_may_make_has_a_case(world: World) -> None:
@@ -207,7 +207,7 @@ def test_every_path_field_is_checked_and_resolved() -> None:
     for kind, rule in RULES.items():
         request = sample(kind)
         fields = set(kind.__struct_fields__) & PATH_FIELDS
-        values = [getattr(request, field) for field in fields if kind is not m.FindFiles]
+        values = [getattr(request, field) for field in fields]
         items = [item for value in values for item in (value if isinstance(value, tuple) else (value,))]
         assert {getattr(item, "path", item) for item in items} == {need.path for need in rule(request)} - {None}, kind
         if items and kind not in (*LITERAL, m.Undelete):
