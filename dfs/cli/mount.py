@@ -18,7 +18,7 @@ from dfs.cli.group import command, json_option, pass_cli
 lazy from dfs.cli.main import main
 lazy from dfs.errors import DfsError
 lazy from dfs.mount import device, earlier_mounts
-lazy from dfs.mount.daemon import Task, check_mount_point, in_background, serve
+lazy from dfs.mount.daemon import check_mount_point, in_background, serve
 lazy from dfs.mount.options import (
     DEFAULT_LABEL,
     MountOptions,
@@ -28,6 +28,7 @@ lazy from dfs.mount.options import (
     without_unknown,
 )
 lazy from dfs.mount.startup import notify_service_manager
+lazy from dfs.mount.task import Task
 lazy from dfs.rules.formatting import shell_quote
 
 OPTIONS: Final = (

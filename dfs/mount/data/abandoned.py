@@ -57,7 +57,8 @@ class AbandonedFiles:
     def inodes_below(self, directory: str) -> list[int]:
         with self._lock:
             found = [(inode, file.path) for inode, file in self._files.items()]
-        found += [(inode, node.shown_path) for inode, _ in found for node in self._nodes.with_inode(inode)]  # if moved
+        nodes = [self._nodes.by_number(inode) for inode, _ in found]
+        found += [(node.inode, node.shown_path) for node in nodes if node is not None]  # if moved
         return [inode for inode, path in found if paths.is_below(path, directory)]
 
     def unreported_paths(self) -> list[str]:
