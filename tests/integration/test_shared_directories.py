@@ -133,7 +133,7 @@ def test_a_leftover_that_is_named_is_transferred(admin, bucket, tmp_path):
 
 def test_the_early_quota_check_of_a_put_names_a_leftover(admin, bucket):
     admin.put(bytes(900), leftover := f"/{bucket}/{partial_file_name('video')}")
-    admin.set_quota(f"/{bucket}", stored_size=1000)
+    admin.quotas.set(f"/{bucket}", stored_size=1000)
     with pytest.raises(QuotaExceeded, match="needs at least") as raised:
         core_of(admin).upload.check(m.CommitFile(None, f"/{bucket}/new", (), (), 1), 200, 1)
     assert leftover in raised.value.message
@@ -161,4 +161,4 @@ def test_a_mounted_directory_outlives_its_objects(cluster, s3, bucket, tmp_path)
     with mounted(cluster, tmp_path / "m", "mount", "--path", f"/{bucket}/in") as point:
         s3.delete_object(Bucket=bucket, Key="in/first")
         s3.put_object(Bucket=bucket, Key="in/second", Body=b"2")
-        wait_until((point / "second").exists, WAIT_S)
+        wait_until((point / "second").exists, WAIT_S, "the new object is shown")

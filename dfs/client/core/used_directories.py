@@ -13,7 +13,7 @@ log = get_logger(__name__)
 def keep_directory(core: Core, path: str) -> None:
     """Mark a directory as used if S3 has created it. The caller can work without the mark, so a failure is logged."""
     try:
-        status = core.ask(m.Stat(path, with_xattrs=True, without_totals=True), m.StatReply).status
+        status = core.ask(m.Stat(path, without_totals=True), m.StatReply).status
         is_from_s3 = IMPLICIT in status.xattrs or is_stored(status.xattrs)
         if is_from_s3 and USED not in status.xattrs and core.has_feature_level(LEVEL_USED_DIRECTORIES):
             core.change(lambda call: m.KeepDirectory(call, status.path), m.Done)

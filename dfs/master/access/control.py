@@ -127,9 +127,9 @@ class AccessControl:
         return calendar.offset_hint(calendar_ms - wall_ms) if is_cause else ""
 
     def _explained(self, request: m.Message, reply: m.Message) -> m.Message:
-        """Add the reason to a refusal by a quota, or of an expiry time. The state does not know the wall-clock time."""
+        """Add the reason to the refusal of an expiry time. The replicated state does not know the wall-clock time."""
         if not isinstance(request, m.CreateKey | m.RotateKey) or not isinstance(reply, m.ErrorReply):
-            return naming_unfinished(self._state.parts, reply)
+            return reply
         expires_ms, keys = request.expires_ms, self._state.parts.keys
         if expires_ms is None and keys.has_name(request.name):
             expires_ms = keys.named(request.name).expires_ms
@@ -173,8 +173,6 @@ class AccessControl:
     def handle(self, request: m.Message, context: RequestContext) -> Awaitable[m.Message]:
         """Return an awaitable for the reply to a request. A `DfsError` may be raised or be an `ErrorReply`."""
         if context.caller.is_node:
-            if isinstance(request, m.CheckPut):
-                return finished_by(self._dispatch(request, context), lambda reply: self._explained(request, reply))
             if not _is_audited(request):
                 return self._dispatch(request, context)
             # An administrator must still be able to move the leadership.

@@ -15,6 +15,7 @@ BY_GATEWAY = NewAttributes(creator=GATEWAY, umask=0o022)
 @pytest.fixture
 def world():
     with World() as made:
+        made.admin.do(m.MakeDirectory, "/data")
         made.admin.do(m.MakeDirectory, "/data/home", True, NewAttributes(0o700, *ALICE))
         made.admin.do(m.MakeDirectory, "/data/lab", True, NewAttributes(0o2770, 0, LAB))
         made.admin.put("/data/source/file", attributes=NewAttributes(0o6755, creator=BOB))

@@ -144,9 +144,8 @@ def populate(world: World, user: User) -> tuple[list[str], str]:
 
 
 def test_no_sequence_of_requests_destroys_replaces_or_hides_anything() -> None:
-    kinds = sorted(
-        {kind for kind in MUTATIONS if OPERATIONS[kind].rights} - LOCKS - WRITE_BACK, key=lambda kind: kind.__name__
-    )
+    omitted = LOCKS | WRITE_BACK | {m.KeepDirectory}  # the last only adds a mark, which prevents a removal
+    kinds = sorted({kind for kind in MUTATIONS if OPERATIONS[kind].rights} - omitted, key=lambda kind: kind.__name__)
     accepted: Counter[type[m.Message]] = Counter()
     for seed in range(6):
         with World() as world:
