@@ -33,6 +33,7 @@ from dfs.master.cluster_clock import ClocksTask, ClusterClock
 from dfs.master.compaction.compactor import Compactor
 from dfs.master.compaction.mover import Mover
 from dfs.master.component import Component
+from dfs.master.conversion import Conversion
 from dfs.master.deletion.assessor import TrustAssessor
 from dfs.master.deletion.facts import FactFinder
 from dfs.master.deletion.newer_copies import NewerCopies
@@ -141,7 +142,8 @@ class Master:
         self.leadership = leadership = Leadership(self.log, config, name, clock, state)
         self.meter = MasterMeter()
         self.pacer = Pacer(self.meter)
-        self.runner = TaskRunner(leadership)
+        self.conversion = conversion = Conversion(state, leadership, self.log, self._reset_components)
+        self.runner = TaskRunner(lambda: leadership.is_leader and not conversion.is_pending)
 
         # Chunk servers
         self.view = view = ClusterView(
@@ -167,8 +169,8 @@ class Master:
         )
         self.monitor = ReplicationMonitor(state, view, reports, self.healing, trust, leadership)
         self.backups = BackupCoordinator(state, view, reports, leadership, self.log, connections, trust, pins, newer)
-        self.upgrade = UpgradeCoordinator(config, state, view, leadership, self.log)
-        self.write_guard = WriteGuard(state, history, reports, self.backups, leadership, self.upgrade.is_founding)
+        self.upgrade = UpgradeCoordinator(state, view, leadership, self.log)
+        self.write_guard = WriteGuard(state, history, reports, self.backups, leadership)
         leadership.before_proposal = self.write_guard.check, FirstProposals(state, leadership, history, rng).precede
 
         # Files
@@ -250,7 +252,7 @@ class Master:
             require_namespace=self.write_guard.require_namespace,
             dispatch=self.dispatcher.dispatch,
         )
-        self.service = MasterService(state, key, self.access_control, self.dispatcher, self.leadership)
+        self.service = MasterService(state, key, self.access_control, self.dispatcher, leadership, conversion)
 
     def components(self) -> list[Component]:
         """Return all components, in the order in which their observers and interceptors are called."""
@@ -258,6 +260,7 @@ class Master:
         clocks = ClocksTask(lambda: leadership.masters, self.name, self.connections, self.clock)
         return [
             # Components that observe the log or leadership
+            self.conversion.component(),
             self.changes.component(),
             TimeReset(state, view, leadership, self.connections).component(),
             self.mutations.component(),
@@ -310,7 +313,7 @@ class Master:
             self.snapshot_space.component(),
             self.upgrade.component(),
             MasterAdmin(self.log, leadership, self.backups).component(),
-            MemberAdministration(state, leadership, self.log, self.connections).component(),
+            MemberAdministration(leadership, self.log, self.connections).component(),
             Diagnosis(state, view, reports, leadership, key, self.inline, self.monitor).component(),
             Statistics(state, view, leadership, self.meter, self.monitor).component(),
             housekeeping_component(state, leadership),
@@ -321,6 +324,8 @@ class Master:
         """Reset the soft state of all components when this master gains or loses leadership."""
         log.info("leadership_gained" if is_leader else "leadership_lost", term=self.leadership.status().term)
         self.meter.leaderships += is_leader
+        self._reset_components()
+
+    def _reset_components(self) -> None:
         self.observers.on_leadership()
-        if is_leader:
-            self.runner.on_elected()
+        self.runner.on_elected()

@@ -15,7 +15,7 @@ from dfs.master.state.cluster.lineage import IDS_PER_MS, SKIP_MAX, SKIP_MIN
 from dfs.master.state.commands import AsKey, BeginTail, RecordRollback, SkipIdentifiers
 from dfs.master.state.parts import TIME_MAX_MS
 from dfs.net import messages as m
-from dfs.rules.feature_level import LEVEL_ID_SKIPS
+from dfs.rules.feature_level import LEVEL_PREVIOUS
 
 
 class FirstProposals:
@@ -38,8 +38,8 @@ class FirstProposals:
             raise NoQuorum(
                 f"master {self._leadership.name} is comparing its clock with those of the other nodes; retry"
             )
-        if state.level < LEVEL_ID_SKIPS or type(command) is SkipIdentifiers:
-            return
+        if state.level < LEVEL_PREVIOUS or type(command) is SkipIdentifiers:
+            return  # an unconverted state cannot apply the skip, which precedes the next command instead
         if state.parts.is_untouched:
             if not isinstance(command, m.Mutation | AsKey | BeginTail):
                 return

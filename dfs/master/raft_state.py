@@ -44,7 +44,13 @@ from dfs.master.state.handlers.batch_commands import refreshed
 from dfs.master.state.handlers.table import COMMANDS
 from dfs.master.state.handlers.write_back import write_back
 from dfs.master.state.invariants import check_invariants
-from dfs.master.state.levels import LEVEL_FIRST, LEVEL_KEPT_COPIES, LEVEL_KEY_LIMITS, LEVEL_REMOVED_QUOTAS
+from dfs.master.state.levels import (
+    LEVEL_FIRST,
+    LEVEL_IMPORTS,
+    LEVEL_KEPT_COPIES,
+    LEVEL_KEY_LIMITS,
+    LEVEL_REMOVED_QUOTAS,
+)
 from dfs.master.state.old_formats.level1_errors import stored_text
 from dfs.master.state.operations.declarations import Command, Handler, select
 from dfs.master.state.operations.directory_ctimes import start_directories
@@ -298,6 +304,8 @@ class MasterState:
 
         The next command sets the creation time. Unknown chunks older than that are kept, not deleted as orphans.
         """
+        if not self.is_new:
+            self._parts.raise_level(LEVEL_IMPORTS)  # level 1 cannot record the import, on which the guards depend
         history_commands.begin_restored(self._parts)
 
     def replace_backups(self, backups: Backups) -> None:

@@ -4,6 +4,7 @@ from collections.abc import Awaitable, Mapping
 
 from dfs.errors import DfsError
 from dfs.master.access.control import AccessControl
+from dfs.master.conversion import Conversion
 from dfs.master.dispatcher import Dispatcher
 from dfs.master.files.ctime_replies import serve_with_ctimes
 from dfs.master.leadership import Leadership
@@ -23,9 +24,10 @@ class MasterService:
         access_control: AccessControl,
         dispatcher: Dispatcher,
         leadership: Leadership,
+        conversion: Conversion,
     ) -> None:
         self._state, self._key, self._leadership = state, key, leadership
-        self._access_control, self._dispatcher = access_control, dispatcher
+        self._access_control, self._dispatcher, self._conversion = access_control, dispatcher, conversion
 
     @property
     def allowed(self) -> frozenset[type[m.Message]]:
@@ -57,6 +59,8 @@ class MasterService:
 
     def handle(self, message: m.Message, context: RequestContext) -> Awaitable[m.Message]:
         """Return an awaitable for the reply to a request. A failure is an `ErrorReply` or a raised `DfsError`."""
+        if self._conversion.holds_back(message):
+            return self._conversion.serve_afterwards(message, context, self.handle)
         if type(message) is m.ForwardedMutation:
             try:
                 message, context = self._access_control.unwrap(message, context, self._key)

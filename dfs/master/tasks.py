@@ -1,12 +1,11 @@
 """Runs the background tasks of a master's components."""
 
 import asyncio
-from collections.abc import Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
 
 from dfs.errors import DfsError, NoQuorum, NotLeader, OutcomeUnknown
 from dfs.master.component import BackgroundTask, Component, Routine
-from dfs.master.leadership import Leadership
 from dfs.runtime.log import get_logger
 
 log = get_logger(__name__)
@@ -15,8 +14,9 @@ log = get_logger(__name__)
 class TaskRunner:
     """Runs nothing before `start`, so that a simulation can call the `tasks` itself, under its own clock."""
 
-    def __init__(self, leadership: Leadership) -> None:
-        self._leadership = leadership
+    def __init__(self, may_run: Callable[[], bool]) -> None:
+        """`may_run` says whether this master is a leader that serves. Routines run regardless."""
+        self.may_run = may_run
         self.tasks: dict[str, BackgroundTask] = {}  # by name
         self._election_tasks: list[BackgroundTask] = []
         self._routines: dict[str, Routine] = {}
@@ -33,15 +33,14 @@ class TaskRunner:
 
     def start(self) -> None:
         self._is_started = True
-        if self._leadership.is_leader:
-            self.on_elected()
+        self.on_elected()
         for name, task in self.tasks.items():
-            self._spawn(f"task-{name}", run_periodically(task, self._leadership))
+            self._spawn(f"task-{name}", run_periodically(task, self.may_run))
         for name, routine in self._routines.items():
             self._spawn(name, routine())
 
     def on_elected(self) -> None:
-        if self._is_started:
+        if self._is_started and self.may_run():
             for task in self._election_tasks:
                 self._spawn(f"elected-{task.name}", run_and_log_errors(task))
 
@@ -58,11 +57,11 @@ class TaskRunner:
         task.add_done_callback(self._running.discard)
 
 
-async def run_periodically(task: BackgroundTask, leadership: Leadership | None = None) -> None:
-    """Run a background task periodically until cancelled. With `leadership`, skip the runs on a follower."""
+async def run_periodically(task: BackgroundTask, may_run: Callable[[], bool] | None = None) -> None:
+    """Run a background task periodically until cancelled, except while `may_run` returns False."""
     while True:
         await asyncio.sleep(task.interval_s)
-        if leadership is None or leadership.is_leader:
+        if may_run is None or may_run():
             await run_and_log_errors(task)
 
 

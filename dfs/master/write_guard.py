@@ -4,12 +4,11 @@ Access keys also wait until the state is confirmed, because a lost state may hav
 lost their whole state answer no lookup, which would report files as missing.
 """
 
-from collections.abc import Callable
 from typing import Final
 
 from msgspec.structs import replace
 
-from dfs.errors import Conflict, Overloaded, ReadOnly
+from dfs.errors import Overloaded, ReadOnly
 from dfs.master.backup.coordinator import BackupCoordinator
 from dfs.master.component import Component, Handler, Interceptor
 from dfs.master.deletion.rollback import RollbackGuard
@@ -21,7 +20,6 @@ from dfs.master.state.operations.declarations import COMMANDS
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.paths import ROOT
-from dfs.rules.feature_level import LEVEL_EMPTY_STARTS
 from dfs.runtime.log import get_logger
 
 RECHECK_S: Final = 0.2  # the strays of all servers are counted at most this often
@@ -67,10 +65,7 @@ class WriteGuard:
         reports: Reports,
         backups: BackupCoordinator,
         leadership: Leadership,
-        is_founding: Callable[[], bool],
     ) -> None:
-        """`is_founding` says whether a new cluster is about to raise its feature level."""
-        self._is_founding = is_founding
         self._state, self._history, self._reports, self._backups = state, history, reports, backups
         self._leadership, self._config, self._clock = leadership, leadership.config, leadership.clock
         self._open_until_s = 0.0
@@ -92,8 +87,6 @@ class WriteGuard:
             reply = replace(reply, was_unconfirmed=True)
         if not self._is_state_missing():
             return reply
-        if self._state.level < LEVEL_EMPTY_STARTS:
-            raise Conflict("keeping an empty start needs a higher feature level; run `dfs admin finish-upgrade` first")
         await self._leadership.propose_or_raise(ClearRollback())
         log.warning("empty_start_accepted", asked_by=context.peer)
         return replace(reply, is_empty_start=True)
@@ -150,15 +143,12 @@ class WriteGuard:
     def _require_writable(self) -> None:
         if self._history.rollback is not None:
             raise ReadOnly(ROLLED_BACK)
-        is_enforced = self._state.level >= LEVEL_EMPTY_STARTS or self._state.parts.is_untouched
-        if (is_enforced or self._history.has_foreign_marks) and self._is_state_missing():
+        if self._is_state_missing():
             raise ReadOnly(STATE_MISSING)
         if self._state.parts.is_untouched and self._history.is_unconfirmed:
             raise Overloaded(EMPTIED)
         if self._awaits_servers():
             raise Overloaded(STARTING)
-        if self._config.encrypt and self._is_founding():  # the first file would keep the level that accepts plaintext
-            raise Overloaded("the new cluster is choosing its feature level; try again in a moment")
         self._open_until_s = 0.0 if self._state.parts.is_untouched else self._clock.monotonic() + RECHECK_S
 
     def _is_state_missing(self) -> bool:

@@ -6,11 +6,10 @@ from typing import Final, Literal
 
 from dfs.config import load_config
 from dfs.config.values import NAME
-from dfs.errors import ConfigError, Conflict, DfsError, InvalidArgument, NotLeader, Unsupported
+from dfs.errors import ConfigError, Conflict, DfsError, InvalidArgument, NotLeader
 from dfs.master.component import Component
 from dfs.master.connections import Connections
 from dfs.master.leadership import Leadership
-from dfs.master.raft_state import MasterState
 from dfs.master.state.operations.declarations import request
 from dfs.master.state.operations.rights import NODE_ONLY
 from dfs.net import messages as m
@@ -18,7 +17,6 @@ from dfs.net.aio.server import RequestContext
 from dfs.raft.change_plan import MemberChange
 from dfs.raft.replicated_log import ReplicatedLog
 from dfs.rules.addresses import split_address
-from dfs.rules.feature_level import LEVEL_MEMBERS
 from dfs.runtime.clock import Deadline
 from dfs.runtime.log import get_logger
 
@@ -32,10 +30,8 @@ log = get_logger(__name__)
 class MemberAdministration:
     """Handles membership changes on the leader."""
 
-    def __init__(
-        self, state: MasterState, leadership: Leadership, replicated: ReplicatedLog, connections: Connections
-    ) -> None:
-        self._state, self._leadership, self._log, self._connections = state, leadership, replicated, connections
+    def __init__(self, leadership: Leadership, replicated: ReplicatedLog, connections: Connections) -> None:
+        self._leadership, self._log, self._connections = leadership, replicated, connections
 
     def component(self) -> Component:
         return Component(handlers={m.ChangeMembers: self.change, m.VerifyMasters: self.verify})
@@ -45,13 +41,6 @@ class MemberAdministration:
         """Start or resume a change. The request is idempotent."""
         change = _parsed(message)
         await self._leadership.barrier(context.deadline)
-        if self._state.level < LEVEL_MEMBERS and self._state.parts.is_untouched:
-            return m.ChangeMembersReply("the new cluster is setting its feature level", self._leadership.member_list())
-        if self._state.level < LEVEL_MEMBERS:
-            raise Unsupported(
-                f"changing the masters needs feature level {LEVEL_MEMBERS}, but the cluster is at level "
-                f"{self._state.level}; upgrade every node, then run `dfs admin finish-upgrade`"
-            )
         await self._check_config_file(change)
         waiting_for = await self._check_address(change)
         try:

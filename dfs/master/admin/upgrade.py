@@ -1,7 +1,7 @@
 """Finish an upgrade: find nodes that run an older version, and raise the feature level (dfs.rules.feature_level).
 
-Only an administrator finishes an upgrade; until then, every node can be rolled back to the previous release. A cluster
-that has never stored a file has nothing to roll back to, so it moves to the newest level once all its masters are up.
+Only an administrator finishes an upgrade; until then, every node can be rolled back to the previous release. New
+clusters and those of still older releases get their level from dfs.master.conversion.
 
 An upgrade is finished when every master has the new level on disk. A quorum is enough to raise the level, but an older
 version could still start on the disk of a master that missed the change, and would then wait for the others forever.
@@ -10,22 +10,19 @@ version could still start on the disk of a master that missed the change, and wo
 import asyncio
 from collections.abc import Mapping
 
-from dfs.config import ClusterConfig
 from dfs.errors import Overloaded
 from dfs.master.component import Component
 from dfs.master.leadership import Leadership
-from dfs.master.legacy.released_readers import HOLD_MS
 from dfs.master.raft_state import MasterState
 from dfs.master.servers.view import ClusterView
-from dfs.master.state.commands import BeginIncarnation, RaiseLevel
+from dfs.master.state.commands import RaiseLevel
 from dfs.master.state.operations.declarations import request
 from dfs.master.state.operations.rights import NODE_ONLY
 from dfs.master.state.views import RegisteredServer
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.raft.replicated_log import ReplicatedLog
-from dfs.rules.feature_level import LEVEL, LEVEL_FIRST
-from dfs.rules.ids import new_nonzero_id
+from dfs.rules.feature_level import LEVEL
 from dfs.runtime.clock import Deadline
 from dfs.runtime.log import get_logger
 
@@ -40,22 +37,12 @@ class UpgradeCoordinator:
     """Handles feature level requests on the leader."""
 
     def __init__(
-        self,
-        config: ClusterConfig,
-        state: MasterState,
-        view: ClusterView,
-        leadership: Leadership,
-        replicated: ReplicatedLog,
+        self, state: MasterState, view: ClusterView, leadership: Leadership, replicated: ReplicatedLog
     ) -> None:
-        self._config, self._state, self._view = config, state, view
-        self._leadership, self._log = leadership, replicated
+        self._state, self._view, self._leadership, self._log = state, view, leadership, replicated
 
     def component(self) -> Component:
-        return Component(handlers={m.FinishUpgrade: self.finish}, tasks=[NewClusterTask(self, self._state)])
-
-    def is_founding(self) -> bool:
-        """Return whether the cluster has never stored a file, and can go to the newest feature level by itself."""
-        return self._state.level < LEVEL and self._state.parts.is_untouched and not self.missing()
+        return Component(handlers={m.FinishUpgrade: self.finish})
 
     def missing(self) -> list[str]:
         """Return the nodes that run an older version or have not contacted this leader."""
@@ -66,7 +53,7 @@ class UpgradeCoordinator:
         ]
 
     def _masters_below(self, levels: Mapping[str, int]) -> list[str]:
-        return [f"master {m.name}" for m in self._leadership.masters if levels.get(m.name, LEVEL_FIRST) < LEVEL]
+        return [f"master {m.name}" for m in self._leadership.masters if levels.get(m.name, 0) < LEVEL]
 
     def _is_missing(self, server: RegisteredServer) -> bool:
         seen = self._view.get(server.server_id)
@@ -94,20 +81,11 @@ class UpgradeCoordinator:
             shown.append(f"{len(missing) - len(shown)} more")
         return m.FinishUpgradeReply(self._state.level, LEVEL, tuple(shown))
 
-    async def catch_up(self) -> None:
-        """Wait until this leader has applied all entries from earlier terms."""
-        await self._leadership.barrier(Deadline.after(RAISE_WAIT_S))
-
     async def raise_level(self, asked_by: str) -> None:
         """Raise the feature level to the newest that this version supports. No node can be rolled back afterwards."""
         if self._state.level < LEVEL:
-            periods_ms = (
-                (0, 0) if self._state.parts.is_untouched else (round(1000 * self._config.export_keep_s), HOLD_MS)
-            )
-            await self._leadership.propose_or_raise(RaiseLevel(LEVEL, *periods_ms))
+            await self._leadership.propose_or_raise(RaiseLevel(LEVEL))
             log.info("level_raised", level=LEVEL, asked_by=asked_by)
-        if not self._state.parts.writers.incarnation:
-            await self._leadership.propose_or_raise(BeginIncarnation(new_nonzero_id()))
 
     async def _wait_for_registrations(self, deadline: Deadline) -> None:
         """Give the chunk servers time to find a new leader, which otherwise cannot tell their versions."""
@@ -129,23 +107,3 @@ class UpgradeCoordinator:
         while self._masters_below(self._log.disk_levels) and not until.has_passed:
             await asyncio.sleep(RAISE_POLL_S)
             self._leadership.require()
-
-
-class NewClusterTask:
-    """Raises a cluster that has never stored a file to the newest feature level."""
-
-    name = "founding"
-
-    def __init__(self, upgrade: UpgradeCoordinator, state: MasterState) -> None:
-        self._upgrade, self._state = upgrade, state
-
-    @property
-    def interval_s(self) -> float:
-        """The task's interval: short in a new cluster, to raise the feature level before the first file; then long."""
-        return 0.2 if self._state.parts.is_untouched and self._state.level < LEVEL else 60.0
-
-    async def run_once(self) -> None:
-        if self._upgrade.is_founding():
-            await self._upgrade.catch_up()
-            if self._upgrade.is_founding():
-                await self._upgrade.raise_level("a new cluster")

@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from dfs.errors import Conflict, DfsError, ProtocolError
+from dfs.errors import DfsError
 from dfs.master.connections import Connections
 from dfs.master.deletion.legacy.descriptions import describes
 from dfs.master.deletion.rollback import RollbackGuard
@@ -28,7 +28,6 @@ from dfs.master.state.operations.rights import NODE_ONLY
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.net.blocking.channel import expect
-from dfs.rules.feature_level import LEVEL_IMPORTS, LEVEL_KEPT_COPIES
 from dfs.runtime.clock import Deadline
 from dfs.runtime.log import get_logger
 
@@ -86,7 +85,7 @@ class NewerCopies:
         self.reset()
 
     def reset(self) -> None:
-        self._found: tuple[m.NewerCopy, ...] = ()  # not in the replicated state: it may be below LEVEL_KEPT_COPIES
+        self._found: tuple[m.NewerCopy, ...] = ()  # by this leader; `record` adds them to the replicated state
         self._examined: tuple[m.BackupFile, ...] = ()
         self._answered: set[str] = set()  # the masters that have listed their newer copies
         self._known_states: set[str] = set()  # the masters that hold this state, or one that was compared
@@ -108,13 +107,10 @@ class NewerCopies:
 
     @property
     def is_searching(self) -> bool:
-        """Whether a node may know of a newer copy that is not among `copies`.
-
-        A state below `LEVEL_IMPORTS` does not record a restore, so only `garbage_grace` covers its first search.
-        """
-        if self._excluded and self._may_be_restored and not self._excluded.items() <= self._compared.items():
+        """Whether a node may know of a newer copy that is not among `copies`."""
+        if self._excluded and self._is_restored and not self._excluded.items() <= self._compared.items():
             return True
-        return not self._has_searched and self._state.parts.writers.is_imported
+        return not self._has_searched and self._is_restored
 
     def is_newer(self, backup: m.BackupFile) -> bool:
         """Whether a backup is a newer copy that no administrator has given up."""
@@ -123,9 +119,8 @@ class NewerCopies:
         )
 
     @property
-    def _may_be_restored(self) -> bool:
-        state = self._state
-        return state.parts.writers.is_imported or (state.level < LEVEL_IMPORTS and not state.parts.is_untouched)
+    def _is_restored(self) -> bool:
+        return self._state.parts.writers.is_imported
 
     def _unaccepted(self, copies: Iterable[m.NewerCopy]) -> list[m.NewerCopy]:
         """Drop the copies that were given up, and those that are no newer than one that was."""
@@ -155,14 +150,9 @@ class NewerCopies:
         reply = await self._history.accept(message, context)
         assert isinstance(reply, m.AcceptRollbackReply)
         self._has_searched |= reply.rollback is not None  # this gives up every state from before now
-        if copies and self._state.level >= LEVEL_KEPT_COPIES:
+        if copies:
             await self._leadership.propose_or_raise(AcceptNewerCopies(copies[0].time_ms))
             log.warning("newer_copies_given_up", copies=[it.description for it in copies], asked_by=context.peer)
-        elif self.copies and reply.rollback is None:
-            raise Conflict(
-                f"giving up a newer copy of the metadata needs feature level {LEVEL_KEPT_COPIES}; run "
-                "`dfs admin finish-upgrade` first"
-            )
         return m.AcceptRollbackReply(reply.rollback, tuple(copy for copy in copies if copy not in self.copies))
 
     # --- the search -----------------------------------------------------------------------------------
@@ -170,18 +160,18 @@ class NewerCopies:
     async def ask_masters(self) -> None:
         """Collect the requests of the masters that have not answered this leader yet."""
         begun_s, answered = self._clock.monotonic(), self._answered
-        if not self._may_be_restored or begun_s < self._ask_at_s:
+        # A state of format 1 that an earlier release imported has no record of that, and none of its creation.
+        may_be_restored = self._is_restored or not self._state.parts.lineage.created_level
+        if not may_be_restored or begun_s < self._ask_at_s:
             return
 
         async def ask(name: str, address: str) -> None:
-            reply: m.Message = _NO_REQUEST
+            reply: m.Message
             try:
                 if name == self._leadership.name:
                     reply = self._requested()
                 else:
                     reply = await self._connections.call(address, m.ListNewerCopies(), Deadline.after(ASK_TIMEOUT_S))
-            except ProtocolError:
-                pass  # an older release, which records no newer copies
             except DfsError:
                 return
             if isinstance(reply, m.ListNewerCopiesReply):
@@ -197,7 +187,7 @@ class NewerCopies:
     async def watch_masters(self) -> None:
         """If it is due, check for a master that has returned after a restore, and add its state if that is newer."""
         begun_s = self._clock.monotonic()
-        if not (self._may_be_restored or self._excluded) or begun_s < self._watch_at_s:
+        if not (self._is_restored or self._excluded) or begun_s < self._watch_at_s:
             return
         await self.find_excluded()
         await asyncio.gather(*(self._compare(it.name, it.address) for it in self._leadership.masters))
@@ -226,7 +216,7 @@ class NewerCopies:
 
     async def _compare(self, name: str, address: str) -> None:
         state, why, compared, known = self._state, self._excluded.get(name), self._compared, self._known_states
-        if why is None or why == compared.get(name) or not self._may_be_restored:
+        if why is None or why == compared.get(name) or not self._is_restored:
             return
         try:
             reply = await self._connections.call(address, m.SummarizeState(), Deadline.after(SUMMARY_TIMEOUT_S))
@@ -253,7 +243,7 @@ class NewerCopies:
         """
         state, kept = self._state, self._state.parts.kept_copies
         examined = merge_examined(kept.examined, self._examined)
-        if state.parts.writers.is_imported and self._history.rollback is None:
+        if self._is_restored and self._history.rollback is None:
             listed = {copy.time_ms for copy in self.copies}
             others = {it for it in inventory if it.incarnation != state.parts.writers.incarnation}
             others.difference_update(examined)
@@ -264,7 +254,7 @@ class NewerCopies:
             is_absent = are_backups_hidden or any(it.name not in searched for it in self._leadership.masters)
             age_ms = state.parts.clock_at(self._clock.wall_ms()) - state.parts.incarnation_start_ms
             self._has_searched |= not is_absent or age_ms >= ABSENT_WAIT_MS
-        if state.level >= LEVEL_KEPT_COPIES and (self.copies, examined) != (kept.newer, kept.examined):
+        if (self.copies, examined) != (kept.newer, kept.examined):
             await self._leadership.propose_or_raise(KeepNewerCopies(self.copies, examined))
 
     def _add(self, copies: Iterable[m.NewerCopy]) -> None:

@@ -10,7 +10,6 @@ failure domain (`is_enough_to_start`).
 
 import os
 
-from dfs.errors import Conflict
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.servers.view import ClusterView, Liveness, replaced_servers
@@ -18,7 +17,6 @@ from dfs.master.state.cluster.history import EPOCH_ID_MAX
 from dfs.master.state.commands import AddMark, ClearRollback, RecordRollback
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
-from dfs.rules.feature_level import LEVEL_HISTORY
 from dfs.rules.ids import ServerId, id_text, new_nonzero_id
 from dfs.rules.protection import is_enough_to_start
 from dfs.runtime.clock import Deadline
@@ -188,7 +186,7 @@ class RollbackGuard:
         return mark not in history and mark.time_ms > max(self._state.parts.incarnation_start_ms, history.floor_ms)
 
     async def _record(self) -> None:
-        if self._found is not None and self._state.level >= LEVEL_HISTORY:
+        if self._found is not None:
             found = self._found
             await self._leadership.propose_or_raise(RecordRollback(found.server, found.lost_ms, new_nonzero_id()))
             self._found = None
@@ -216,7 +214,7 @@ class RollbackGuard:
             self._has_checked_all = not self._view.offered(unchecked, now_s)
         # The leader issues no marks until a file or directory has been created. The masters may have started empty
         # because their disks are not mounted, and their real state would take such a mark as evidence of a rollback.
-        if state.level < LEVEL_HISTORY or state.parts.is_untouched or self.rollback is not None or self.is_unconfirmed:
+        if state.parts.is_untouched or self.rollback is not None or self.is_unconfirmed:
             return
         # A leader resumed from a VM snapshot continues its epoch, and must not count past an absent server's mark.
         is_old = now_s - self._epoch_s >= EPOCH_MIN_S
@@ -238,8 +236,6 @@ class RollbackGuard:
         """End the suspension of deletions at an administrator's request."""
         await self._leadership.barrier(context.deadline)
         await self._record()
-        if self._found is not None:
-            raise Conflict("the masters were rolled back to before an upgrade; run `dfs admin finish-upgrade` first")
         if (rollback := self.rollback) is not None:
             await self._leadership.propose_or_raise(ClearRollback())
             self._begin_epoch()

@@ -34,10 +34,12 @@ from dfs.net.blocking.local import LocalListener
 from dfs.net.messages import ChunkReport, Heartbeat, RegisterServer
 from dfs.net.parts import DiskReport, ReplicaReport
 from dfs.net.security.auth import ClusterKey, make_secret
+from dfs.rules.feature_level import LEVEL
 from dfs.rules.ids import ChunkHandle, new_server_id
 from dfs.runtime.clock import SYSTEM_CLOCK, Clock, Deadline
 from tests.support.doubles.memory_log import MemoryGroup
 from tests.support.doubles.memory_store import MemoryStore
+from tests.support.in_process.masters import create_cluster
 
 CAPACITY = 1 << 40  # bytes; memory is allocated only on write
 HEARTBEAT_S = 3600.0  # long enough that no server is declared late during a test
@@ -163,6 +165,7 @@ class MemoryCluster:
         replication: int = 3,
         clock: Clock = SYSTEM_CLOCK,
         is_on_disk: bool = False,
+        level: int = LEVEL,
     ) -> None:
         """`clock` is the masters' clock. With `is_on_disk`, replicas are stored in `folder`/c1/disk and so on."""
         secret = folder / "secret"
@@ -175,14 +178,13 @@ class MemoryCluster:
         self.group = MemoryGroup([master.name for master in self.config.masters])
         self.masters = [self._build_master(master.name, clock) for master in self.config.masters]
         self.ports: dict[str, AioServer] = {}  # of the running masters, whether or not they lead
-        self.run(self._start_masters())
+        self.run(self._start_masters(level))
         addresses = [master.address for master in self.config.masters]
         self.chunk_servers = [
             MemoryChunkServer(f"c{number}", self.key, folder / f"c{number}", is_on_disk=is_on_disk, masters=addresses)
             for number in range(1, chunk_servers + 1)
         ]
-        self.lead("m1")
-        self.run(self.masters[0].upgrade.raise_level("a new cluster"))  # as `NewClusterTask` would
+        self._register_all("m1")
 
     def _make_config(
         self, folder: Path, secret: Path, masters: int, chunk_size: int, replication: int
@@ -213,10 +215,12 @@ class MemoryCluster:
         """Run a coroutine on the masters' event loop and return its result."""
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(30)
 
-    async def _start_masters(self) -> None:
+    async def _start_masters(self, level: int) -> None:
         for master in self.masters:
             await master.log.start()
             self.ports[master.name] = await master.service.listen(self.config.master(master.name).address)
+        self.group.elect("m1")
+        await create_cluster(self.masters[0], level)
 
     # --- test controls --------------------------------------------------------------------------------
 
@@ -239,6 +243,9 @@ class MemoryCluster:
             self.group.elect(name)
 
         self.run(elect())
+        self._register_all(name)
+
+    def _register_all(self, name: str) -> None:
         for server in self.chunk_servers:
             self._register(self.config.master(name).address, server)
         self.run(self.master(name).reports.compare_next())  # as `ReportsTask` would
@@ -263,7 +270,8 @@ class MemoryCluster:
         deadline = Deadline.after(60)
         with Channel.connect(master, self.key, deadline) as channel:
             channel.call(
-                RegisterServer(store.server_id, server.name, server.address, "default", incarnation, CAPACITY), deadline
+                RegisterServer(store.server_id, server.name, server.address, "default", incarnation, CAPACITY, LEVEL),
+                deadline,
             )
             channel.call(Heartbeat(store.server_id, incarnation, CAPACITY, CAPACITY, 0, 0, disks), deadline)
             channel.call(ChunkReport(store.server_id, incarnation, 1, 0, is_last=True, replicas=held), deadline)

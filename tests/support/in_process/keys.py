@@ -71,7 +71,6 @@ class World:
         self.master, self.state = self.trio.leader, self.trio.leader.state
         self.server = FakeChunkServer(self.trio, 1)
         self.run(self.server.join())
-        self.run(self.master.upgrade.raise_level("a new cluster"))
         self.admin = User(self, NODE, b"a" * 16)
 
     def __enter__(self) -> World:

@@ -14,6 +14,7 @@ from dfs.config import ClusterConfig, MasterConfig
 from dfs.errors import DfsError
 from dfs.master.assembly import Master, build_master
 from dfs.master.component import BackgroundTask
+from dfs.master.state.commands import RaiseLevel
 from dfs.net.aio.server import DirectFuture, RequestContext
 from dfs.net.messages import (
     Allocate,
@@ -32,6 +33,7 @@ from dfs.net.messages import (
 from dfs.net.parts import CallId, CopyFailure, CopyReplica, DiskReport, LinkSample, NewChunk, NewExtent, ReplicaReport
 from dfs.net.security.auth import ClusterKey
 from dfs.net.security.caller import NODE
+from dfs.rules.feature_level import LEVEL, LEVEL_PREVIOUS
 from dfs.rules.ids import ChunkHandle, ServerId, new_session_id
 from dfs.runtime.clock import Deadline
 from dfs.testing.clock import FakeClock
@@ -47,6 +49,14 @@ HEALING_TASKS = ("repair", "salvage", "surplus", "balance", "eviction", "replace
 def tasks_of(master: Master, *names: str) -> list[BackgroundTask]:
     """Return some of the background tasks that the daemon would run."""
     return [master.runner.tasks[name] for name in names]
+
+
+async def create_cluster(leader: Master, level: int) -> None:
+    """Give a new cluster its feature level, as the daemon would. Below `LEVEL_PREVIOUS`, it awaits its conversion."""
+    if level < LEVEL:
+        await leader.leadership.propose_or_raise(RaiseLevel(level))
+    if level >= LEVEL_PREVIOUS:
+        await leader.conversion.run_once()
 
 
 async def serve(master: Master, message: Message, context: RequestContext) -> Message:
@@ -93,11 +103,12 @@ class MasterTrio:
         self._session = new_session_id()
         self._sequence = 0
 
-    async def start(self) -> MasterTrio:
-        """Start all masters and elect the first."""
+    async def start(self, level: int = LEVEL) -> MasterTrio:
+        """Start all masters, elect the first, and create the cluster at a feature level."""
         for name in self.group.names:
             await self.start_master(name)
         self.group.elect(self.group.names[0])
+        await create_cluster(self.leader, level)
         return self
 
     async def start_master(self, name: str) -> Master:
@@ -169,6 +180,7 @@ class FakeChunkServer:
         self.address = f"10.0.1.{number}:7500"
         self.rack = rack or f"r{number}"
         self.free = free
+        self.level = LEVEL  # the highest that it supports
         self.disk_state = "ok"
         self.disk_wait_ms = 0
         self.evicting: tuple[ChunkHandle, ...] = ()
@@ -190,7 +202,9 @@ class FakeChunkServer:
     async def register(self) -> None:
         """Register with the leader."""
         await self.trio.ask(
-            RegisterServer(self.server_id, self.name, self.address, self.rack, self.incarnation, 2 * self.free or 1)
+            RegisterServer(
+                self.server_id, self.name, self.address, self.rack, self.incarnation, 2 * self.free or 1, self.level
+            )
         )
 
     async def join(self) -> None:

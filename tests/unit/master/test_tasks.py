@@ -214,7 +214,7 @@ def test_failed_run_does_not_terminate_a_task(caplog: pytest.LogCaptureFixture) 
     async def test() -> None:
         trio = await MasterTrio().start()
         task = _FlakyTask()
-        runner = asyncio.create_task(run_periodically(task, trio.leader.leadership))
+        runner = asyncio.create_task(run_periodically(task, trio.leader.runner.may_run))
         await asyncio.wait_for(task.done.wait(), 60)
         runner.cancel()
         await asyncio.gather(runner, return_exceptions=True)
@@ -227,7 +227,7 @@ def test_follower_does_not_run_tasks() -> None:
     async def test() -> None:
         trio = await MasterTrio().start()
         task = _FlakyTask()
-        runner = asyncio.create_task(run_periodically(task, trio.masters["m2"].leadership))
+        runner = asyncio.create_task(run_periodically(task, trio.masters["m2"].runner.may_run))
         for _ in range(20):
             await asyncio.sleep(0)
         assert task.taken == 0

@@ -89,7 +89,7 @@ class SimMaster(Node):
             else:
                 await log.elected.wait()
                 await asyncio.sleep(cluster.rng.random() * task.interval_s)
-            if log.is_leader and task.name not in cluster.paused:
+            if self.master.runner.may_run() and task.name not in cluster.paused:
                 cluster.running[task.name] += 1
                 try:
                     with contextlib.suppress(DfsError), cluster.oracle.task(self, task.name):
