@@ -74,7 +74,6 @@ from dfs.master.healing.suspicion import SuspicionTask
 from dfs.master.host import Host, this_host
 from dfs.master.housekeeping import housekeeping_component
 from dfs.master.leadership import Leadership
-from dfs.master.legacy.released_readers import ReleasedReaders
 from dfs.master.meter import MasterMeter
 from dfs.master.mutations import Mutations
 from dfs.master.observers import Observers
@@ -190,7 +189,6 @@ class Master:
         self.erasure = ErasureCoordinator(
             state, view, reports, self.monitor, leadership, self.compactor, self.backups, builder, host
         )
-        self.released_readers = ReleasedReaders(state, leadership, connections)
         feed = (crc32(name.encode()) & 0xFFFFF) << 43 | clock.own_ms()  # unique to this master process
         self.changes = RecentChanges(feed, leadership, clock)
         self.recalls = Recalls(state, leadership, clock)
@@ -215,7 +213,7 @@ class Master:
         self.administration = ServerAdministration(
             state, view, self.monitor, reports, pins, leadership, self.cluster_status.depends_on
         )
-        disk_calls = DiskCalls(state, connections, clock)
+        disk_calls = DiskCalls(connections=connections, clock=clock)
         self.disks = DiskAdministration(state, leadership, self.administration, disk_calls)
         self.strays = StrayAdministration(
             state,
@@ -293,10 +291,8 @@ class Master:
             self.erasure.component(),
             self.access_control.component(),
             self.reclaimer.component(),
-            # Components that intercept reads for clients of earlier releases
-            self.released_readers.component(),
-            self.inline.component(),
             # Components that only serve requests or run tasks
+            self.inline.component(),
             NamespaceQueries(state, self.tails.reports).component(),
             ChunkRequests(self.locator, leadership).component(),
             OpenInodes(state, leadership).component(),
@@ -314,7 +310,7 @@ class Master:
             self.upgrade.component(),
             MasterAdmin(self.log, leadership, self.backups).component(),
             MemberAdministration(leadership, self.log, self.connections).component(),
-            Diagnosis(state, view, reports, leadership, key, self.inline, self.monitor).component(),
+            Diagnosis(state, view, reports, leadership, key, monitor=self.monitor).component(),
             Statistics(state, view, leadership, self.meter, self.monitor).component(),
             housekeeping_component(state, leadership),
             Component(routines={clocks.name: partial(run_periodically, clocks)}),

@@ -21,11 +21,9 @@ from dfs.master.readiness import readiness_check
 from dfs.net.aio.server import CONNECTIONS_MAX, AioServer
 from dfs.net.members import differences
 from dfs.net.security.auth import ClusterKey
-from dfs.net.security.hello_formats import LEVEL_UNKNOWN
 from dfs.net.sockets import BIND_RETRY_S, MOVED_EVERY_S, LateAddresses
 from dfs.raft.log import RaftLog
 from dfs.raft.replicated_log import ReplicatedLog
-from dfs.rules.feature_level import LEVEL_BOUND_HELLO
 from dfs.runtime.clock import Deadline
 from dfs.runtime.data_mounts import find_unmounted, refuse_unmounted, remember_mounts
 from dfs.runtime.descriptor_limit import raise_descriptor_limit
@@ -106,9 +104,7 @@ async def _serve(config: ClusterConfig, own: MasterConfig, key: ClusterKey) -> b
 def _open_log(
     config: ClusterConfig, own: MasterConfig, key: ClusterKey, state: MasterState, on_leadership: Callable[[bool], None]
 ) -> RaftLog:
-    """Return the unstarted Raft log, and let all handshakes of this process follow the feature level of `state`."""
-    key.hellos.is_upgraded = lambda: state.level >= LEVEL_BOUND_HELLO and not config.old_clients
-    key.hellos.known_level = lambda: LEVEL_UNKNOWN if state.is_new else state.level
+    """Return the unstarted Raft log."""
     return RaftLog(
         name=own.name,
         peers={other.name: other.raft_address for other in config.masters},

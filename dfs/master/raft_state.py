@@ -32,7 +32,7 @@ from dfs import errors
 from dfs.master.state import commands
 from dfs.master.state.access.authorization import authorize, valid_key
 from dfs.master.state.access.consent import require_consent
-from dfs.master.state.access.key_attributes import drop_privileges
+from dfs.master.state.access.key_attributes import drop_privileges, inheriting_owners
 from dfs.master.state.access.key_replication import limit_copies, limit_replication
 from dfs.master.state.checkpoint import checkpoint
 from dfs.master.state.checkpoint.canonical import canonical_dump
@@ -320,7 +320,7 @@ def _as_key(key: m.KeyRecord, handler: Handler, parts: StateParts, found: m.Mess
     if parts.level < LEVEL_KEY_LIMITS:
         return drop_privileges(parts, key, found, handler(parts, found))
     first_id = parts.trash.next_id
-    with parts.quotas.protected(parts.level >= LEVEL_REMOVED_QUOTAS):
+    with parts.quotas.protected(parts.level >= LEVEL_REMOVED_QUOTAS), inheriting_owners(parts, key):
         reply = handler(parts, limit_replication(parts, key, found))
     limit_copies(parts, found)
     if parts.trash.next_id > first_id:

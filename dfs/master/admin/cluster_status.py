@@ -27,7 +27,6 @@ from dfs.master.state.queries.space import tallied_space
 from dfs.master.state.views import RegisteredServer
 from dfs.net import messages as m
 from dfs.net.parts import ServerStatus
-from dfs.rules.feature_level import LEVEL
 from dfs.rules.ids import ServerId
 
 AVOIDED_AFTER_S = 15.0  # of exclusions by clients; one failure makes a client exclude a server for 10 s
@@ -87,7 +86,7 @@ class ClusterStatusReporter:
             self._config.replication,
             self._config.chunk_size,
             healing_status(state, self._monitor),
-            LEVEL if state.parts.is_untouched else state.level,  # a new cluster has no upgrade to finish
+            state.level,
             self._reports.stray_count,
             state.parts.writers.is_imported,
             backup=self._backups.status(),

@@ -16,13 +16,13 @@ import msgspec
 
 from dfs.errors import DfsError
 from dfs.master.connections import Connections
-from dfs.master.deletion.legacy.descriptions import describes
 from dfs.master.deletion.rollback import RollbackGuard
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.request_files import write_request
 from dfs.master.state.cluster.backups import merge_copies, merge_examined
 from dfs.master.state.commands import AcceptNewerCopies, KeepNewerCopies
+from dfs.master.state.old_formats.descriptions import describes
 from dfs.master.state.operations.declarations import request
 from dfs.master.state.operations.rights import NODE_ONLY
 from dfs.net import messages as m

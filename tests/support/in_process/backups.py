@@ -31,19 +31,18 @@ class BackupCluster(MemoryCluster):
     `free` is the free space that each server reports, and servers in `down` send no heartbeats.
     """
 
-    def __init__(self, folder: Path, *, chunk_servers: int = 3, **settings: Any) -> None:
+    def __init__(self, folder: Path, *, chunk_servers: int = 3, level: int = LEVEL, **settings: Any) -> None:
         self.folder, self._settings = folder, {"heartbeat_interval_s": 1.0, "dead_after_s": 10.0, **settings}
         self.clock = FakeClock(wall_ms=SYSTEM_CLOCK.wall_ms())
         self.free: dict[str, int] = {}
         self.down: set[str] = set()
         self._processes: dict[str, bytes] = {}
         self._removed: dict[str, list[ChunkHandle]] = {}
-        super().__init__(folder, masters=3, chunk_servers=chunk_servers, clock=self.clock)
+        super().__init__(folder, masters=3, chunk_servers=chunk_servers, clock=self.clock, level=level)
         for master in self.masters:
             master.log.disk = folder / master.name
         servers = (ChunkServerConfig(name=it.name, address=it.address, data_dirs=()) for it in self.chunk_servers)
         self.config = dataclasses.replace(self.config, chunk_servers=tuple(servers))
-        self._begin_incarnation()
 
     def _begin_incarnation(self) -> None:
         self.run(self.leader.runner.tasks["writers"].run_once())

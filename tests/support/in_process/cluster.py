@@ -241,6 +241,8 @@ class MemoryCluster:
 
         async def elect() -> None:
             self.group.elect(name)
+            if (conversion := self.master(name).conversion).is_pending:
+                await conversion.run_once()
 
         self.run(elect())
         self._register_all(name)

@@ -31,6 +31,7 @@ def test_observers_are_called_in_a_fixed_order() -> None:
     ]
     assert owners("on_inode_change") == ["RecentChanges", "AccessControl"]
     assert owners("on_leadership") == [
+        "Conversion",
         *("Mutations", "healing_component", "SuspicionTask", "TrustAssessor", "BackupCoordinator", "AdminTasks"),
         *("WriteGuard", "OpenWrites", "Recalls", "DelegateTracker", "LockQueues", "ErasureCoordinator", "KeyLimits"),
         "SpaceReclaimer",

@@ -7,7 +7,6 @@ import pytest
 
 from dfs.master import cluster_clock
 from dfs.master.cluster_clock import ALONE_AFTER_S, MEMORY_S, TOLERANCE_MS, ClusterClock, bounds_of
-from dfs.master.state.levels import LEVEL_FIRST
 from dfs.net.messages import (
     Delete,
     GetClusterStatus,
@@ -20,10 +19,10 @@ from dfs.net.messages import (
     LocateReply,
     Ping,
     Pong,
-    RegisterServer,
 )
 from dfs.net.parts import DiskReport
 from dfs.net.security.auth import Rights, check_token
+from dfs.rules.feature_level import LEVEL, LEVEL_PREVIOUS
 from dfs.testing.clock import FakeClock
 from tests.support.in_process.healing import run
 from tests.support.in_process.masters import FakeChunkServer, MasterTrio, tasks_of
@@ -203,13 +202,10 @@ def test_status_reports_clock_skew() -> None:
 
 def test_status_reports_the_feature_level_of_each_server() -> None:
     async def test() -> None:
-        trio, (_, newer, _) = await started()
-        identity = newer.server_id, newer.name, newer.address, newer.rack
-        await trio.ask(RegisterServer(*identity, b"restart", 2 * newer.free, level=7))
-        assert [server.level for server in trio.leader.cluster_status.current().servers] == [
-            LEVEL_FIRST,
-            7,
-            LEVEL_FIRST,
-        ]
+        trio, (_, older, _) = await started()
+        older.incarnation, older.level = b"restart", LEVEL_PREVIOUS
+        await older.register()
+        levels = [server.level for server in trio.leader.cluster_status.current().servers]
+        assert levels == [LEVEL, LEVEL_PREVIOUS, LEVEL]
 
     run(test())

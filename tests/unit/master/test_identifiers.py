@@ -7,10 +7,9 @@ import pytest
 
 from dfs.master.admin.export import export_lines, load_export
 from dfs.master.raft_state import MasterState
-from dfs.master.state.commands import RaiseLevel, decode_command
+from dfs.master.state.commands import RaiseLevel
 from dfs.master.state.queries.listings import stat_path
 from dfs.net import messages as m
-from tests.support.in_process.healing import run
 from tests.support.in_process.masters import MasterTrio
 
 pytestmark = pytest.mark.guarantee("No identifier is issued twice")
@@ -29,16 +28,3 @@ def test_an_import_below_level_4_skips_without_a_new_command():
     assert list(first.dump()) == list(second.dump())
     first.apply(2000, m.Touch(call(), "/new"))
     assert stat_path(first.parts, "/new").inode > 2**32
-
-
-@pytest.mark.parametrize(("level", "logged"), [(3, None), (4, (2, 0))])
-def test_the_version_that_an_append_has_seen_is_logged_only_from_level_4_on(level, logged):
-    """An older master stops at a log entry with a field that it does not know."""
-
-    async def test():
-        trio = await MasterTrio().start()
-        await trio.leader.leadership.propose_or_raise(RaiseLevel(level))
-        await trio.ask(m.AppendExtents(trio.call(), "/log", (), (), create=True, seen=(2, 0)))
-        assert decode_command(trio.group.entries[-1])[1].seen == logged
-
-    run(test())

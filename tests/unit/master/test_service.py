@@ -221,7 +221,7 @@ def test_the_leader_fills_in_the_default_replication() -> None:
 
 def test_a_bad_path_is_refused_before_the_log_but_never_costs_a_client_its_session() -> None:
     async def test() -> None:
-        trio, _ = await started(0)
+        trio, _ = await started(1)
         session = new_session_id()
         before = trio.logs["m1"].proposals
         first = MakeDirectory(CallId(session, 1, 1), "relative")
@@ -238,7 +238,7 @@ def test_a_bad_path_is_refused_before_the_log_but_never_costs_a_client_its_sessi
 @pytest.mark.guarantee("Requests are applied exactly once")
 def test_a_lost_reply_is_an_unknown_outcome_and_the_resent_call_happens_once() -> None:
     async def test() -> None:
-        trio, _ = await started(0)
+        trio, _ = await started(1)
         request = MakeDirectory(trio.call(), "/d")
         trio.logs["m1"].lose_next_reply = True
         error = await trio.refused(request)
@@ -253,7 +253,7 @@ def test_a_lost_reply_is_an_unknown_outcome_and_the_resent_call_happens_once() -
 
 def test_a_lost_command_is_an_unknown_outcome_and_the_resent_call_happens_once() -> None:
     async def test() -> None:
-        trio, _ = await started(0)
+        trio, _ = await started(1)
         request = MakeDirectory(trio.call(), "/d")
         trio.logs["m1"].lose_next_command = True
         assert isinstance(await trio.refused(request), OutcomeUnknown)
@@ -266,13 +266,13 @@ def test_a_lost_command_is_an_unknown_outcome_and_the_resent_call_happens_once()
 def test_a_leader_change_in_the_middle_of_a_call_leaves_its_outcome_unknown() -> None:
     async def test() -> None:
         trio, _ = await started(0)
-        await trio.expect(StatReply, MakeDirectory(trio.call(), "/before"))  # from here on the leader knows the level
-        request = MakeDirectory(trio.call(), "/d")
+        await trio.expect(StatReply, MakeDirectory(trio.call(), "/before"))
+        request, before = MakeDirectory(trio.call(), "/d"), trio.logs["m1"].proposals
         trio.logs["m1"].hold()
         pending = asyncio.create_task(trio.refused(request, to="m1"))
         for _ in range(10):
             await asyncio.sleep(0)
-        assert trio.logs["m1"].proposals == 2, "the proposal is in flight"
+        assert trio.logs["m1"].proposals == before + 1, "the proposal is in flight"
         trio.group.elect("m2")
         assert isinstance(await pending, OutcomeUnknown)
         assert isinstance(await trio.refused(request, to="m1"), NotLeader)
@@ -285,7 +285,7 @@ def test_a_leader_change_in_the_middle_of_a_call_leaves_its_outcome_unknown() ->
 def test_a_call_without_a_majority_ends_within_its_deadline() -> None:
     async def test() -> None:
         trio, _ = await started(0)
-        await trio.expect(StatReply, MakeDirectory(trio.call(), "/before"))  # from here on the leader knows the level
+        await trio.expect(StatReply, MakeDirectory(trio.call(), "/before"))
         trio.logs["m1"].hold()
         assert isinstance(await trio.refused(MakeDirectory(trio.call(), "/d"), timeout_s=0.5), OutcomeUnknown)
         assert isinstance(await trio.refused(Stat("/"), timeout_s=0.5), NoQuorum)
@@ -422,7 +422,7 @@ def test_allocate_gives_fresh_handles_full_chains_and_write_tokens() -> None:
             check_token(trio.key, chunk.token, chunk.handle, Rights.WRITE, now_ms)
             with pytest.raises(TokenInvalid):
                 check_token(trio.key, chunk.token, chunk.handle, Rights.READ, now_ms)
-        assert len(trio.group.entries) == 4, "allocations are not logged (only the four servers are)"
+        assert len(trio.group.entries) == 2 + 4, "only the creation of the cluster and its four servers are logged"
 
     run(test())
 

@@ -100,9 +100,10 @@ def test_the_options_follow_the_configuration_of_the_leader() -> None:
     async def test() -> None:
         trio = await MasterTrio(trash_keep_s=60.0, replication=2).start()
         task = OptionsTask(trio.config, trio.leader.state, trio.leader.leadership)
+        before = len(trio.group.entries)
         await task.run_once()
         await task.run_once()
-        assert len(trio.group.entries) == 1, "proposed once"
+        assert len(trio.group.entries) == before + 1, "proposed once"
         state = trio.masters["m3"].state
         assert (state.parts.trash_keep_ms, state.parts.replication) == (60_000, 2)
 
@@ -148,13 +149,14 @@ def test_idle_sessions_are_dropped() -> None:
         trio = await MasterTrio(session_expiry_s=100.0).start()
         await trio.ask(MakeDirectory(trio.call(), "/a"))
         task = SessionsTask(trio.config, trio.leader.state, trio.leader.leadership)
+        before = len(trio.group.entries)
         await task.run_once()
-        assert len(trio.group.entries) == 1
+        assert len(trio.group.entries) == before
         trio.clock.advance(101)
         other = await MasterTrio().start()
         await trio.ask(MakeDirectory(other.call(), "/b"))  # another session moves the state clock
         await task.run_once()
-        assert len(trio.group.entries) == 3
+        assert len(trio.group.entries) == before + 2
         assert not trio.leader.state.parts.has_idle_sessions(100_000)
 
     run(test())

@@ -19,19 +19,15 @@ from dfs.errors import (
     Unsupported,
 )
 from dfs.master.admin import upgrade
-from dfs.master.admin.upgrade import NewClusterTask
 from dfs.master.raft_state import MasterState
-from dfs.master.state.commands import RaiseLevel, SetServerMode, encode_command
+from dfs.master.state.commands import SetServerMode
 from dfs.master.state.handlers.table import COMMANDS
-from dfs.master.state.levels import LEVEL_FIRST
 from dfs.master.state.operations.declarations import Since
 from dfs.master.state.queries.listings import stat_path
 from dfs.net import messages
 from dfs.net.messages import (
     FinishUpgrade,
     FinishUpgradeReply,
-    GetClusterStatus,
-    GetClusterStatusReply,
     GetMasterStatus,
     GetMasterStatusReply,
     ListDirectory,
@@ -39,10 +35,8 @@ from dfs.net.messages import (
     Locate,
     LocateReply,
     MakeDirectory,
-    Message,
     ReadCheckpoint,
     ReadCheckpointReply,
-    RegisterServer,
     Stat,
     StatReply,
     TransferLeadership,
@@ -50,16 +44,15 @@ from dfs.net.messages import (
     WriteCheckpoint,
     WriteCheckpointReply,
 )
-from dfs.net.parts import NewAttributes
 from dfs.raft.storage.checkpoint import read_pieces
-from dfs.rules.feature_level import LEVEL
+from dfs.rules.feature_level import LEVEL, LEVEL_PREVIOUS
 from dfs.runtime.clock import Deadline
 from tests.support.in_process.masters import FakeChunkServer, MasterTrio
 
 
-def run(test: Callable[[MasterTrio], Awaitable[None]]) -> None:
+def run(test: Callable[[MasterTrio], Awaitable[None]], level: int = LEVEL) -> None:
     async def body() -> None:
-        await test(await MasterTrio().start())
+        await test(await MasterTrio().start(level))
 
     asyncio.run(body())
 
@@ -219,36 +212,31 @@ def test_follower_presumes_all_servers_alive() -> None:
 # --- upgrades
 
 
-async def _register(trio: MasterTrio, server: FakeChunkServer, level: int) -> None:
-    await trio.ask(
-        RegisterServer(server.server_id, server.name, server.address, server.rack, server.incarnation, 1 << 30, level)
-    )
-
-
 def test_upgrade_finishes_only_when_every_node_is_upgraded() -> None:
     async def test(trio: MasterTrio) -> None:
         async def missing() -> tuple[str, ...]:
             reply = await trio.expect(FinishUpgradeReply, FinishUpgrade())
-            assert (reply.level, reply.newest) == (LEVEL_FIRST, LEVEL)
+            assert (reply.level, reply.newest) == (LEVEL_PREVIOUS, LEVEL)
             return reply.missing
 
         server = FakeChunkServer(trio, 1)
-        await _register(trio, server, LEVEL_FIRST)
-        trio.logs["m2"].level = LEVEL_FIRST
+        server.level = LEVEL_PREVIOUS
+        await server.register()
+        trio.logs["m2"].level = LEVEL_PREVIOUS
         trio.group.cut_off("m3")
         assert await missing() == ("master m2", "master m3", "chunk server c1")
         trio.logs["m2"].level = LEVEL
         assert await missing() == ("master m3", "chunk server c1")
         trio.group.heal("m3")
         assert await missing() == ("chunk server c1",)
-        server.incarnation = b"upgraded"
-        await _register(trio, server, LEVEL)
-        for is_plan, level in ((True, LEVEL_FIRST), (False, LEVEL), (False, LEVEL)):
+        server.incarnation, server.level = b"upgraded", LEVEL
+        await server.register()
+        for is_plan, level in ((True, LEVEL_PREVIOUS), (False, LEVEL), (False, LEVEL)):
             reply = await trio.expect(FinishUpgradeReply, FinishUpgrade(is_plan))
             assert reply == FinishUpgradeReply(level, LEVEL, ())
         assert {master.state.level for master in trio.masters.values()} == {LEVEL}
 
-    run(test)
+    run(test, LEVEL_PREVIOUS)
 
 
 def test_upgrade_finishes_only_when_every_master_has_persisted_the_level(
@@ -270,23 +258,13 @@ def test_upgrade_finishes_only_when_every_master_has_persisted_the_level(
         assert await finish() == FinishUpgradeReply(LEVEL, LEVEL, ())
 
     monkeypatch.setattr(upgrade, "RAISE_WAIT_S", 0.05)
-    run(test)
-
-
-def test_next_leader_completes_an_interrupted_finish_upgrade() -> None:
-    async def test(trio: MasterTrio) -> None:
-        await trio.leader.leadership.propose_or_raise(RaiseLevel(LEVEL))
-        trio.group.elect("m2")
-        assert not trio.leader.state.parts.writers.incarnation
-        assert (await trio.expect(FinishUpgradeReply, FinishUpgrade())).missing == ()
-        assert trio.leader.state.parts.writers.incarnation, "chunk handles can embed writer IDs"
-
-    run(test)
+    run(test, LEVEL_PREVIOUS)
 
 
 def test_drained_server_does_not_block_an_upgrade() -> None:
     async def test(trio: MasterTrio) -> None:
         server = FakeChunkServer(trio, 1)
+        server.level = LEVEL_PREVIOUS
         await server.join()
         await trio.store("/f", replication=1)
         await trio.leader.leadership.propose_or_raise(SetServerMode(server.server_id, True, 0))
@@ -294,82 +272,21 @@ def test_drained_server_does_not_block_an_upgrade() -> None:
         await trio.ask(messages.Delete(trio.call(), "/f", skip_trash=True))
         assert (await trio.expect(FinishUpgradeReply, FinishUpgrade(True))).missing == ()
 
-    run(test)
+    run(test, LEVEL_PREVIOUS)
 
 
 def test_upgrade_under_a_new_leader_waits_for_every_server_to_register() -> None:
     async def test(trio: MasterTrio) -> None:
         server = FakeChunkServer(trio, 1)
-        await _register(trio, server, LEVEL)
+        await server.register()
         trio.group.elect("m2")
         trio.group.elect("m1")
         with pytest.raises(Overloaded, match="waiting for the chunk servers"):
             await trio.ask(FinishUpgrade())
-        await _register(trio, server, LEVEL)
+        await server.register()
         assert (await trio.expect(FinishUpgradeReply, FinishUpgrade())).level == LEVEL
 
-    run(test)
-
-
-@pytest.mark.parametrize("was_used", [False, True])
-def test_only_a_never_used_cluster_raises_its_level_automatically(was_used: bool) -> None:
-    async def test(trio: MasterTrio) -> None:
-        task = NewClusterTask(trio.leader.upgrade, trio.leader.state)
-        trio.group.cut_off("m3")
-        if was_used:
-            await trio.ask(MakeDirectory(trio.call(), "/d"))
-            await trio.ask(messages.RemoveDirectory(trio.call(), "/d"))
-        await task.run_once()
-        assert trio.leader.state.level == LEVEL_FIRST, "m3 may run an older version"
-        trio.group.heal("m3")
-        await task.run_once()
-        assert trio.leader.state.level == (LEVEL_FIRST if was_used else LEVEL)
-
-    run(test)
-
-
-def test_leader_with_unapplied_log_does_not_treat_an_old_cluster_as_new() -> None:
-    async def test(trio: MasterTrio) -> None:
-        leader = trio.leader
-        applies_late(trio, MakeDirectory(trio.call(), "/d"))
-        await NewClusterTask(leader.upgrade, leader.state).run_once()
-        assert stat_path(leader.state.parts, "/d").inode
-        assert leader.state.level == LEVEL_FIRST, "rollback must stay possible"
-
-    run(test)
-
-
-def test_leader_with_unapplied_log_keeps_attributes_of_new_files() -> None:
-    async def test(trio: MasterTrio) -> None:
-        applies_late(trio, RaiseLevel(LEVEL))
-        made = await trio.expect(StatReply, MakeDirectory(trio.call(), "/d", attributes=NewAttributes(mode=0o700)))
-        assert made.status.mode & 0o777 == 0o700
-        await trio.expect(StatReply, messages.SetAttributes(trio.call(), "/d", NewAttributes(uid=7)))
-
-    run(test)
-
-
-def applies_late(trio: MasterTrio, command: Message) -> None:
-    """Make the leader apply `command` only at its next read barrier."""
-    log = trio.logs["m1"]
-    prove = log.read_barrier
-
-    async def read_barrier(timeout_s: float) -> None:
-        log.read_barrier = prove  # type: ignore[method-assign]
-        await log.propose(encode_command(1000, command), timeout_s)
-        await prove(timeout_s)
-
-    log.read_barrier = read_barrier  # type: ignore[method-assign]
-
-
-def test_new_cluster_never_reports_an_unfinished_upgrade() -> None:
-    async def test(trio: MasterTrio) -> None:
-        assert (await trio.expect(GetClusterStatusReply, GetClusterStatus())).level == LEVEL
-        await NewClusterTask(trio.leader.upgrade, trio.leader.state).run_once()
-        await trio.expect(StatReply, MakeDirectory(trio.call(), "/d"))
-        assert (await trio.expect(GetClusterStatusReply, GetClusterStatus())).level == LEVEL
-
-    run(test)
+    run(test, LEVEL_PREVIOUS)
 
 
 def test_a_call_that_needs_the_new_release_is_refused_until_the_upgrade_is_finished(
@@ -378,15 +295,15 @@ def test_a_call_that_needs_the_new_release_is_refused_until_the_upgrade_is_finis
     monkeypatch.setitem(COMMANDS, MakeDirectory, dataclasses.replace(COMMANDS[MakeDirectory], since=Since(LEVEL)))
 
     async def test(trio: MasterTrio) -> None:
-        call = trio.call()
+        call, before = trio.call(), trio.logs["m1"].proposals
         refused = await trio.refused(MakeDirectory(call, "/d"))
         assert isinstance(refused, Unsupported)
         assert "dfs admin finish-upgrade" in refused.message
-        assert trio.logs["m1"].proposals == 0, "an older master could not apply it"
+        assert trio.logs["m1"].proposals == before, "an older master could not apply it"
         await trio.ask(FinishUpgrade())
         await trio.expect(StatReply, MakeDirectory(call, "/d"))
 
-    run(test)
+    run(test, LEVEL_PREVIOUS)
 
 
 def test_master_stops_when_out_of_memory_and_catches_up_after_restart(monkeypatch: pytest.MonkeyPatch) -> None:

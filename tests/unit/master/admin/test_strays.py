@@ -309,7 +309,6 @@ def test_masters_that_started_empty_delete_nothing_before_they_know_of_the_backu
             client.put(bytes(range(250)) * 400, "/lost", replication=4)
         cluster.take_backup()
         cluster.install(MasterState())
-        cluster.run(cluster.leader.upgrade.raise_level("a new cluster"))
         with mock.patch.object(WriteGuard, "_is_state_missing", return_value=False):  # as in an earlier release
             for number in range(5):  # more chunks than strays, so that only the backup reveals the loss
                 cluster.put(f"/new{number}")

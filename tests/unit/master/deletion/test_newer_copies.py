@@ -13,6 +13,7 @@ from dfs.master.state.cluster.backups import NEWER_COPIES_MAX, KeptCopies
 from dfs.master.state.commands import AcceptNewerCopies, KeepNewerCopies
 from dfs.master.state.queries.lineage import summarize
 from dfs.net import messages as m
+from dfs.rules.feature_level import LEVEL
 from tests.support.in_process.backups import BackupCluster
 from tests.support.in_process.commands import Dfs
 from tests.support.in_process.single_master import Master
@@ -78,7 +79,7 @@ def test_leader_waits_a_limited_time_for_a_master_that_has_not_started(tmp_path:
 
 
 @pytest.mark.guarantee("A newer copy stays restorable")
-@pytest.mark.parametrize("level", [3, 4])
+@pytest.mark.parametrize("level", [3, LEVEL])
 def test_leader_finds_a_newer_backup_and_keeps_it_restorable(tmp_path: Path, level: int) -> None:
     with BackupCluster(tmp_path) as cluster:
         files = {"/a": cluster.put("/a")}
@@ -98,11 +99,6 @@ def test_leader_finds_a_newer_backup_and_keeps_it_restorable(tmp_path: Path, lev
             assert (newer_copies(cluster), cluster.restored_files(newer)) == ((newer.as_newer_copy(),), files)
         with cluster.client() as client, pytest.raises(errors.Conflict, match="newer than the restored state"):
             client.admin.delete_backup(newer.id, force=True)
-        if level == 3:
-            assert cluster.leader.state.parts.kept_copies == KeptCopies(), "the previous release cannot read this table"
-            with pytest.raises(errors.Conflict, match="finish-upgrade"):
-                accept(cluster)
-            cluster.run(cluster.leader.upgrade.raise_level("a test"))
         assert accept(cluster) == (newer.as_newer_copy(),)
         cluster.lead("m2")
         cluster.pass_time(1)

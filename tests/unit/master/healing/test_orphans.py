@@ -70,7 +70,7 @@ def test_chunk_ordered_deleted_can_never_be_committed() -> None:
         assert await ordered_deletions(server) == {handle}
         error = await trio.refused(commit_of(trio, server, handle))
         assert isinstance(error, Conflict)
-        assert "store the bytes again" in error.message
+        assert "write the data again" in error.message
         await server.beat(removed=[handle])
         assert isinstance(await trio.refused(commit_of(trio, server, handle)), Conflict), "nor after it is gone"
         trio.check_invariants()

@@ -27,6 +27,7 @@ from dfs.net.messages import (
     RegisterServerReply,
 )
 from dfs.net.parts import DeleteReplica, DiskReport, NewChunk, NewExtent
+from dfs.rules.feature_level import LEVEL
 from dfs.rules.ids import ChunkHandle, ServerId, new_chunk_handle
 from tests.support.in_process.masters import MIB, FakeChunkServer, MasterTrio
 
@@ -65,7 +66,7 @@ async def stored(trio: MasterTrio, servers: list[FakeChunkServer], path: str, si
 
 def settled(trio: MasterTrio, *, must_report: bool = False) -> HeartbeatReply:
     """Return a heartbeat reply without orders."""
-    facts = {"clock_ms": trio.clock.wall_ms(), "is_new": trio.leader.state.is_new}
+    facts = {"clock_ms": trio.clock.wall_ms(), "level": LEVEL}
     return HeartbeatReply(False, must_report, copy_rate_max=trio.config.repair_rate, **facts)
 
 
@@ -99,7 +100,7 @@ def test_a_heartbeat_of_an_unknown_server_asks_it_to_register() -> None:
         trio = await MasterTrio().start()
         server = FakeChunkServer(trio, 1)
         assert await server.beat() == HeartbeatReply(
-            True, must_report=False, clock_ms=trio.clock.wall_ms(), is_new=True
+            True, must_report=False, clock_ms=trio.clock.wall_ms(), level=LEVEL
         )
         await server.register()
         assert await server.beat() == settled(trio, must_report=True)
