@@ -58,6 +58,6 @@ class StartReports:
             while not self._is_ended.is_set():
                 try:
                     leader.call(m.ReportStart(server.name, server.address, self._progress()), m.Done)
-                except DfsError as error:  # older masters answer `unsupported`
+                except DfsError as error:
                     log.debug("start_not_reported", code=error.code, reason=error.message)
                 self._is_ended.wait(self._config.heartbeat_interval_s)

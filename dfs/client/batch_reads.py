@@ -23,7 +23,7 @@ from dfs.client.unpacking import (
     plan_runs,
     read_run,
 )
-from dfs.errors import DfsError, IsADirectory, Unsupported
+from dfs.errors import DfsError, IsADirectory
 from dfs.net.messages import LOCATE_FILES_MAX, LocateManyReply
 from dfs.net.parts import Kind, LocatedFile
 from dfs.rules.grouping import grouped
@@ -44,10 +44,7 @@ def located_pages(locate: Locate, paths: Iterable[str]) -> Iterator[tuple[list[s
     for batch in grouped(paths, len, PATHS_SIZE_MAX, LOCATE_FILES_MAX):
         left = batch
         while left:
-            try:
-                page = locate(left)
-            except Unsupported:  # the master is too old for LocateFiles; each file is then read individually
-                page = LocateManyReply((), (), (), has_more=False)
+            page = locate(left)
             count = len(left)
             if page.has_more:
                 last = page.files[-1].path

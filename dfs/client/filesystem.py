@@ -24,10 +24,8 @@ from dfs.client.api.versioning import Versioning
 from dfs.client.appender import Appender
 from dfs.client.batch_reads import ManyFetcher, ManyReader
 from dfs.client.calls.attributes import as_copy, attributes_of, creator, mode_of_source
-from dfs.client.core import PARALLEL, PARALLEL_MAX, STALE_MAX_S, Core, check_replication  # noqa: F401 - released names
+from dfs.client.core import PARALLEL, Core, check_replication
 from dfs.client.core import transfers as _transfers  # noqa: F401 - now, since an upgrade may replace the files later
-from dfs.client.legacy.compaction import merge_extents
-from dfs.client.legacy.repacking import Repacking
 from dfs.client.local_files import local_error
 from dfs.client.local_names import name_error, raise_skipped, refused_paths
 from dfs.client.namespace import NamespaceCalls
@@ -51,7 +49,6 @@ from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, FileStatus, Kind, MasterStatus, NewAttributes, NewExtent
 from dfs.paths import AnyPath
 from dfs.rules.checksum import Buffer
-from dfs.rules.feature_level import LEVEL_COMPACTION
 
 WritingMode = Literal["wb", "xb", "ab"]
 
@@ -195,7 +192,6 @@ class DfsClient(NamespaceCalls):
         If `path` has other hard links, they keep the old content; with `version`, the file is updated under all names.
         """
         check_replication(replication or 0)
-        self._require_condition(version)
         overwrite = overwrite or version > 0
         path, replication = paths.normalise(path), replication or self._replication
         is_looked_up = was_looked_up(self, path, overwrite=overwrite)
@@ -215,7 +211,7 @@ class DfsClient(NamespaceCalls):
         path = paths.normalise(path)
         new = as_copy(creator(), mode_of_source(source), may_replace=False)
         commit = m.AppendExtents(NO_CALL, path, (), (), create, new)
-        return self._core.merged(path, self._upload.store(opened(source), commit, self._replication, progress))
+        return self._upload.store(opened(source), commit, self._replication, progress)
 
     def appender(self, path: AnyPath, *, create: bool = True, identity: bytes | None = None) -> Appender:
         """Return an `Appender` for a file; the caller must close it. `identity` resumes an earlier appender."""
@@ -339,10 +335,7 @@ class DfsClient(NamespaceCalls):
             if action == "a"
             else m.CommitFile(NO_CALL, path, (), (), replication, action == "w", parents, 0, creator())
         )
-        finish = partial(self._core.merged, path) if action == "a" else None
-        writer = DfsWriter(
-            self._upload, change, replication, mode=f"{action}b", start=start, finish=finish, waits=not commit
-        )
+        writer = DfsWriter(self._upload, change, replication, mode=f"{action}b", start=start, waits=not commit)
         return TextWriter(writer, encoding or "utf-8", errors, newline) if is_text else writer
 
     def _check_writable(self, path: str, action: str, *, parents: bool) -> int:
@@ -400,19 +393,16 @@ class DfsClient(NamespaceCalls):
         if status.kind is Kind.DIRECTORY:
             raise IsADirectory(f"{path!r} is a directory; only files can be written to")
         commit = m.WriteRange(NO_CALL, path, offset, (), (), version)
-        return self._core.merged(path, self._upload.store(opened(data), commit, status.replication, progress))
+        return self._upload.store(opened(data), commit, status.replication, progress)
 
     def compact(self, path: AnyPath) -> FileStatus:
         """Compact a file now: merge its small extents, and reclaim the dead bytes of its chunks.
 
-        The content, version and times do not change, and ranges that are written concurrently are skipped. Below
-        feature level 3, only extents are merged, the version changes, and a concurrent write raises `Conflict`.
+        The content, version and times do not change, and ranges that are written concurrently are skipped.
         """
         path = paths.normalise(path)
-        if self._has_feature_level(LEVEL_COMPACTION):
-            run_compaction(self._ask, path, is_repack=False)
-            return self.stat(path)
-        return merge_extents(self._download, self._upload, path, self.cluster_status().chunk_size)
+        run_compaction(self._ask, path, is_repack=False)
+        return self.stat(path)
 
     def truncate(self, path: AnyPath, size: int) -> FileStatus:
         """Truncate or extend a file to `size` bytes atomically. The added part reads as zeros."""
@@ -424,7 +414,6 @@ class DfsClient(NamespaceCalls):
 
         `version` is a precondition, as in `write_at`.
         """
-        self._require_attributes()  # holes need the same feature level as attributes
         path, hole = paths.normalise(path), (NewExtent(HOLE_NUMBER, 0, length),)
         return self._change(lambda call: m.WriteRange(call, path, offset, (), hole, version), m.StatReply).status
 
@@ -441,7 +430,7 @@ class DfsClient(NamespaceCalls):
     @property
     def snapshots(self) -> Snapshots:
         """The snapshot operations. A snapshot's content is readable under `DIRECTORY/.snapshot/NAME`."""
-        return Snapshots(self._masters, self._calls, self._timeout_s, self.list, self.stat)
+        return Snapshots(self._masters, self._calls, self._timeout_s, self.stat)
 
     @property
     def versioning(self) -> Versioning:
@@ -489,8 +478,7 @@ class DfsClient(NamespaceCalls):
             try:
                 source, attributes = item.content if isinstance(item, HeldItem) else item.source, item.attributes
                 if attributes is None and keeps_time and isinstance(source, Path):
-                    facts = source.stat()
-                    attributes = attributes_of(facts, self.stored_time_ns(facts.st_mtime_ns))
+                    attributes = attributes_of(source.stat())
                 self.put(
                     source,
                     item.path,
@@ -512,7 +500,6 @@ class DfsClient(NamespaceCalls):
             overwrite=overwrite,
             parents=parents,
             replication=replication or self._replication,
-            stored_time_ns=self.stored_time_ns,
             keeps_time=keeps_time,
         ).run(items)
         if errors:
@@ -589,10 +576,7 @@ class DfsClient(NamespaceCalls):
 
         File contents do not change. Files that are modified concurrently are skipped.
         """
-        path = paths.normalise(path)
-        if self._has_feature_level(LEVEL_COMPACTION):
-            return run_compaction(self._ask, path, is_repack=True)
-        return Repacking(self._reader, self._upload).run(path, lambda: self.locate_many(path))
+        return run_compaction(self._ask, paths.normalise(path), is_repack=True)
 
     # --- the cluster ----------------------------------------------------------------------------------------
 

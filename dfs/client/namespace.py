@@ -21,12 +21,10 @@ from dfs.errors import (
     LinkLoop,
     NotADirectory,
     NotFound,
-    Unsupported,
 )
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind, NewAttributes, TrashEntry
 from dfs.paths import AnyPath
-from dfs.rules.feature_level import LEVEL_INODES
 lazy from dfs.client.calls.undelete import undelete
 lazy from dfs.client.calls.versions import Version, find_versions
 lazy from dfs.client.watch.polling import Watcher
@@ -44,9 +42,6 @@ class NamespaceCalls(LockCalls, TreeCalls):
     def close(self) -> None:
         """Flush open appenders, release all locks and close all connections. Later calls fail."""
         self._core.close(self._locks)
-
-    def _has_feature_level(self, level: int) -> bool:
-        return self._core.has_feature_level(level)  # one cache for all interfaces of the client
 
     # --- listings -----------------------------------------------------------------------------------
 
@@ -93,8 +88,6 @@ class NamespaceCalls(LockCalls, TreeCalls):
             count = int(min(left, m.LIST_LIMIT_MAX))
             reply = self._look(m.ListDirectory(path, after, count, self._stale_ms, with_xattrs), m.ListDirectoryReply)
             entries = reply.entries
-            if entries and not entries[0].mode:  # a master reports attributes for all entries or for none
-                entries = tuple(normalized_status(entry, entry.path) for entry in entries)
             yield from entries
             if not reply.has_more or not entries:
                 return
@@ -120,35 +113,14 @@ class NamespaceCalls(LockCalls, TreeCalls):
         except NotFound, NotADirectory:
             if not has_begun:
                 raise
-        except Unsupported:  # the master is too old for ListTree
-            yield from self._walk_by_directory(root.path)
 
     def list_directories(self, path: AnyPath, start: str = "") -> m.ListDirectoriesReply:
         """Return one page of a recursive listing of `path`, in the compact columnar form that `dfs sync` uses.
 
-        `start` is the relative path at which the page begins; pass the `next` field of the previous page. Raise
-        `Unsupported` if the masters are too old for this request.
+        `start` is the relative path at which the page begins; pass the `next` field of the previous page.
         """
         message = m.ListDirectories(paths.normalise(path), start, self._stale_ms)
         return self._look(message, m.ListDirectoriesReply)
-
-    def _walk_by_directory(self, root: str) -> Iterator[tuple[str, FileStatus]]:
-        stack = [(root, self.list(root))]
-        while stack:
-            directory, entries = stack[-1]
-            try:
-                entry = next(entries, None)
-            except NotFound, NotADirectory:
-                if len(stack) == 1:
-                    raise
-                entry = None
-            if entry is None:
-                stack.pop()
-                continue
-            full = paths.join(directory, entry.path)
-            yield full, msgspec.structs.replace(entry, path=full)
-            if entry.kind is Kind.DIRECTORY:
-                stack.append((full, self.list(full)))
 
     def watch(
         self,
@@ -193,10 +165,9 @@ class NamespaceCalls(LockCalls, TreeCalls):
         Snapshots and versioned directories keep their versions. If a file has other hard links, the trash
         gets a separate copy of it. A nonzero `version` is a precondition: raise `Conflict` if the file has a different
         version. On a full cluster, the entry expires early for writes of the access key named `yields_to`, which needs
-        the cluster secret and is ignored below feature level 7.
+        the cluster secret.
         """
         path = paths.normalise(path)
-        self._require_condition(version)
         return self._change(
             lambda call: m.Delete(call, path, recursive, skip_trash, 0, version, yields_to), m.DeleteReply
         )
@@ -217,34 +188,20 @@ class NamespaceCalls(LockCalls, TreeCalls):
         either differs. If both paths are hard links to one file, nothing changes, as with rename(2).
         """
         source, target = paths.normalise(source), paths.normalise(target)
-        self._require_condition(version, target_version)
         return self._change(
             lambda call: m.Rename(call, source, target, overwrite, 0, version, target_version), m.StatReply
         ).status
-
-    def _require_condition(self, *versions: int) -> None:
-        """Raise `Unsupported` if a version precondition is given at a feature level that would ignore it."""
-        if any(versions):
-            self._require_attributes()
 
     def link(self, src: AnyPath, dst: AnyPath, *, follow_symlinks: bool = True, overwrite: bool = False) -> FileStatus:
         """Create `dst` as a hard link to the file `src`, as `os.link` does, and return its status.
 
         With `overwrite`, an existing file `dst` is replaced atomically. Raise `LimitExceeded` beyond 1,000 links,
-        `ReadOnly` if `src` is in a snapshot, and `Unsupported` below feature level 3.
+        and `ReadOnly` if `src` is in a snapshot.
         """
         source, target = paths.normalise(src), paths.normalise(dst)
-        self._require_hard_links()
         return self._change(
             lambda call: m.Link(call, source, target, overwrite, not follow_symlinks), m.StatReply
         ).status
-
-    def _require_hard_links(self) -> None:
-        if not self._has_feature_level(LEVEL_INODES):
-            raise Unsupported(
-                f"hard links require feature level {LEVEL_INODES}; upgrade all nodes, then run "
-                "`dfs admin finish-upgrade`"
-            )
 
     def copy(
         self,
@@ -261,8 +218,7 @@ class NamespaceCalls(LockCalls, TreeCalls):
         changes that are made meanwhile; copy from a snapshot to avoid that.
 
         With `preserve`, as with `cp -a`, the copy keeps the modification times and the hard links within `source`, and
-        inherits no group or ACL. The restrictions of an access key still apply. This raises `Unsupported` below feature
-        level 6.
+        inherits no group or ACL. The restrictions of an access key still apply.
         """
         source, target = paths.normalise(source), paths.normalise(target)
         return self._copy(source, target, recursive=recursive, overwrite=overwrite, preserve=preserve)
@@ -315,8 +271,7 @@ class NamespaceCalls(LockCalls, TreeCalls):
 
     def _trash_since(self, path: str) -> Iterable[TrashEntry]:
         """Return the trash from the newest entry of `path` on, or nothing if that entry is a file."""
-        found = self._ask(m.ListTrash(newest_of=path), m.ListTrashReply).entries
-        own = [entry for entry in found if entry.path == path]  # an earlier release returns its first page
+        own = self._ask(m.ListTrash(newest_of=path), m.ListTrashReply).entries
         if own and own[-1].kind is Kind.FILE:
             return ()
         return self._trash_after(own[-1].trash_id if own else 0)

@@ -100,7 +100,6 @@ class Packer:
     overwrite: bool
     parents: bool
     replication: int
-    stored_time_ns: Callable[[int], int]
     keeps_time: bool  # preserve local modification times, modes and (as root) owners
     cancellation: Cancellation = field(default_factory=Cancellation)
     pace: Pace = field(default_factory=lambda: Pace(PACK_SIZE))
@@ -147,8 +146,6 @@ class Packer:
 
         Raise `_PackFull` if the file does not fit.
         """
-        if item.attributes is not None or item.version:
-            self.upload.require_attributes()
         if not isinstance(item, HeldItem):
             return self._read(item, path, pack)
         size = memoryview(item.content).nbytes
@@ -186,7 +183,7 @@ class Packer:
         mtime_ms, new = 0, item.attributes
         if self.keeps_time and new is None:
             mtime_ms = kept_time_us(before.st_mtime_ns) // 1000
-            new = attributes_of(before, self.stored_time_ns(before.st_mtime_ns))
+            new = attributes_of(before)
         new = as_copy(self._with_own(new), local_mode(before), may_replace=self.overwrite or item.version > 0)
         return PackedFile(path, pack.content.take(size), mtime_ms, item.version, new)
 

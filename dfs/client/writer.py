@@ -11,7 +11,7 @@ import sys
 import threading
 import warnings
 from collections import deque
-from collections.abc import Buffer, Callable, Iterator
+from collections.abc import Buffer, Iterator
 from typing import Final, Protocol, cast
 
 from msgspec.structs import replace
@@ -97,15 +97,14 @@ class DfsWriter(StoredWhenClosed, io.BufferedIOBase):
         *,
         mode: str,
         start: int = 0,
-        finish: Callable[[FileStatus], FileStatus] | None = None,
         waits: bool = False,
         buffer_size: int = 0,
     ) -> None:
         """Create a writer. On commit, it fills in the request `commit` with its chunks and sends it.
 
-        `start` is the initial position (the file size when appending). `finish` runs after the commit. If `waits` is
-        true, `close` does not commit, and the caller must call the method `commit`. A nonzero `buffer_size` bounds
-        the bytes in memory, and thereby the size of chunks.
+        `start` is the initial position (the file size when appending). If `waits` is true, `close` does not commit, and
+        the caller must call the method `commit`. A nonzero `buffer_size` bounds the bytes in memory, and thereby the
+        size of chunks.
         """
         super().__init__()
         self.name = commit.path
@@ -113,7 +112,6 @@ class DfsWriter(StoredWhenClosed, io.BufferedIOBase):
         self.upload = upload
         self._commit = commit
         self.replication = replication
-        self._finish = finish
         self._waits = waits
         self._buffer_size = buffer_size
         self._position = start
@@ -198,7 +196,7 @@ class DfsWriter(StoredWhenClosed, io.BufferedIOBase):
         else:
             status = self.upload.finish(self._commit, self._sending.end())
         self.settle()
-        self.status = status if self._finish is None else self._finish(status)
+        self.status = status
 
     def prepare(self, *, attributes: NewAttributes | None = None, version: int = 0) -> None:
         """Set the arguments of `commit` in advance, for a file that `close` or a transaction commits."""
@@ -206,7 +204,6 @@ class DfsWriter(StoredWhenClosed, io.BufferedIOBase):
             return
         if not isinstance(self._commit, CommitFile):
             raise InvalidArgument(f"{self.name!r} is open for appending, which takes no attributes or version")
-        self.upload.require_attributes()
         if attributes is not None:
             self._commit = replace(self._commit, attributes=with_creator(attributes))
         if version:

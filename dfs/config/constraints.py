@@ -21,8 +21,6 @@ def check_cluster(config: ClusterConfig) -> None:
     def refuse(key: str, problem: str) -> NoReturn:
         raise ConfigError(f"{config.source}: [cluster] {key} {problem}")
 
-    if config.encrypt and config.old_clients:
-        refuse("encrypt", "= yes refuses the clients that old_clients = yes allows; remove one")
     if config.replicas_min > config.replication:
         refuse("replicas_min", "must not be more than replication")
     if config.dead_after_s < 2 * config.heartbeat_interval_s:
@@ -108,7 +106,7 @@ def risks(config: ClusterConfig) -> Iterator[str]:
             "replicas_min = 1: while servers are down, a file may be stored on only one machine and be lost with it;"
             " remove the line to require two replicas"
         )
-    if config.encrypt and config.old_clients:  # `check_cluster` refuses this only if the file sets both
-        yield "old_clients = yes admits no client, because the cluster is encrypted by default; remove the line"
+    if config.old_clients:
+        yield "old_clients = yes is ignored, and clients of dfs 0.1 are refused; upgrade them, and remove the line"
     if not config.fsync:
         yield FSYNC_WARNING

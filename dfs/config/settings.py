@@ -78,7 +78,7 @@ class ClusterConfig:
     disk_sleep: bool = False  # whether chunk servers leave idle data disks alone, so that they can spin down
     fsync: bool = True
     local_reads: bool = True  # whether a chunk server passes file descriptors to clients on its machine
-    old_clients: bool = False  # whether masters accept feature level 1 clients after the upgrade
+    old_clients: bool = False  # ignored, apart from a warning
     encrypt: bool = False  # whether daemons require TLS; if the file omits it, `parse_config` sets `is_on_network`
     wait_for_chunk_servers: bool = True  # whether started masters wait without limit for their state to be confirmed
     hard_mounts: bool = True  # whether mounts wait through an outage by default

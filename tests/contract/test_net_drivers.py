@@ -545,7 +545,6 @@ def test_unknown_message_is_unsupported_and_the_connection_stays_open(server: Se
 
 
 def test_level_1_unknown_type_error_becomes_unsupported() -> None:
-    """Fallbacks to older requests then also work with feature level 1 nodes."""
     said = ErrorReply("protocol", "unknown message type 0x0218; the peer may be a newer version")
     assert isinstance(said.error(), Unsupported)
     assert "message type 0x0218" in said.error().message

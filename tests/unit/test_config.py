@@ -370,18 +370,12 @@ def test_encrypt_is_the_default_unless_every_address_is_loopback(old: str, new: 
     assert not parse_config(text.replace("[cluster]", "[cluster]\nencrypt = no"), SOURCE).encrypt
 
 
-def test_old_clients_does_not_turn_off_the_default_encryption() -> None:
-    text = changed("127.0.0.1:7401", "10.0.0.1:7401").replace("[cluster]", "[cluster]\nold_clients = yes")
-    cluster = parse_config(text, SOURCE)
-    assert cluster.encrypt
-    (warning,) = cluster.warnings
-    assert "old_clients = yes admits no client" in warning
-    assert not parse_config(text.replace("[cluster]", "[cluster]\nencrypt = no"), SOURCE).warnings
-
-
-def test_encrypt_and_old_clients_cannot_both_be_set() -> None:
-    with pytest.raises(ConfigError, match="encrypt = yes refuses the clients that old_clients = yes allows"):
-        parse_config(changed("name = dfs\n", "name = dfs\nencrypt = yes\nold_clients = yes\n"), SOURCE)
+@pytest.mark.parametrize("encrypt", ["yes", "no"])
+def test_old_clients_is_ignored_with_a_warning_for_yes(encrypt: str) -> None:
+    text = changed("name = dfs\n", f"name = dfs\nencrypt = {encrypt}\nold_clients = yes\n")
+    (warning,) = parse_config(text, SOURCE).warnings
+    assert "old_clients = yes is ignored" in warning
+    assert not parse_config(text.replace("old_clients = yes", "old_clients = no"), SOURCE).warnings
 
 
 def test_unknown_node_error_lists_the_known_names() -> None:

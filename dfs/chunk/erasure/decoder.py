@@ -3,8 +3,8 @@
 The other members may belong to other users. Every block is therefore verified against the writer's checksum before it
 leaves this module, and an error names no other member; the details go to the log.
 
-A client asks with `must_decode` when the home fails it. Clients of earlier releases retry until the leader misses the
-home's heartbeats. A restarted server decodes only after a leader has answered its heartbeat.
+A client asks with `must_decode` when the home fails it. A restarted server decodes only after a leader has answered
+its heartbeat.
 
 A read does not rebuild the member, because that needs a spare server, and every restart would trigger it.
 """

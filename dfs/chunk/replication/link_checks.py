@@ -90,7 +90,7 @@ def _send_sample(channel: Channel) -> Sent:
 
 
 def _send(channel: Channel, size: int) -> None:
-    """Send `size` bytes and wait for the reply. An older release discards them too, and then answers with an error."""
+    """Send `size` bytes and wait for the reply."""
     deadline, piece = Deadline.after(STEP_TIMEOUT_S), bytes(min(size, PIECE_SIZE))
     channel.send(m.CheckLink(), deadline, payload_size=size)
     for _ in range(size // len(piece)):

@@ -1,7 +1,7 @@
 """The last history mark that a leader sent to this chunk server, stored so that it survives a restart.
 
 The server presents the mark in every heartbeat. Masters whose history lacks it have gone back in time
-(dfs.master.deletion.rollback). Leaders send marks only from feature level 3 on.
+(dfs.master.deletion.rollback).
 
 The file is the JSON array `[epoch, count, time_ms]`, padded with spaces.
 """

@@ -48,7 +48,7 @@ class Route:
     """Where the pushes of one tail go."""
 
     chain: tuple[str, ...] = ()  # the addresses of the downstream servers
-    is_futile: bool = False  # only on the head: a downstream server is of an earlier release, or too slow
+    is_futile: bool = False  # only on the head: a downstream server is too slow
 
 
 def is_on_this_machine(chain: Iterable[str]) -> bool:
@@ -82,7 +82,7 @@ class Pushes:
             self._slots.release()
             push.release()
             if push.failure is not None and isinstance(request, m.AppendRecords):
-                route.is_futile |= isinstance(push.failure.error(), errors.Unsupported | errors.DeadlineExceeded)
+                route.is_futile |= isinstance(push.failure.error(), errors.DeadlineExceeded)
 
     def serve(self, channel: Channel, received: Received, route: Route, receive: Callable[[Push], Buffer]) -> None:
         """Serve `PushRecords`: forward the records, reply, and hold them until the previous server releases them."""

@@ -16,11 +16,9 @@ from dfs.errors import (
     NoQuorum,
     NotLeader,
     Overloaded,
-    Unsupported,
 )
 from dfs.net import messages as m
 from dfs.net.parts import CheckpointStatus, MasterStatus
-from dfs.rules.feature_level import LEVEL_MEMBERS, LEVEL_STATE_CHECKSUMS
 from dfs.runtime.clock import Deadline
 
 STATUS_TIMEOUT_S = 3.0  # a master that does not reply within this time is reported as unresponsive
@@ -93,14 +91,12 @@ class ClusterAdmin(Caller):
 
         A master that differs from a quorum stops serving. One that has no result after `wait_s` is `unchecked`.
         """
-        if not self._has_feature_level(LEVEL_STATE_CHECKSUMS):
-            raise Unsupported("the cluster's feature level is too low for this; run `dfs admin finish-upgrade`")
         return compare_masters(
             lambda: self._ask(m.VerifyMasters(), m.VerifyMastersReply).index, self.masters, Deadline.after(wait_s)
         )
 
     def members(self) -> m.MemberList | None:
-        """Return the names and addresses of the masters; None if no master replies or all run an older version."""
+        """Return the names and addresses of the masters; None if no master replies."""
         return self._survey()[1]
 
     def _survey(self) -> tuple[dict[str, m.GetMasterStatusReply | DfsError], m.MemberList | None]:
@@ -156,11 +152,6 @@ class ClusterAdmin(Caller):
         return self._change_members(m.ChangeMembers("move", name, address, raft_address), wait_s, progress)
 
     def _change_members(self, message: m.ChangeMembers, wait_s: float, progress: Progress) -> m.MemberList:
-        if not self._has_feature_level(LEVEL_MEMBERS):
-            raise Unsupported(
-                f"changing the masters needs feature level {LEVEL_MEMBERS}; upgrade every node, then run `dfs admin "
-                "finish-upgrade`"
-            )
         deadline = Deadline.after(wait_s)
         while True:
             reply = self._ask(message, m.ChangeMembersReply)
@@ -240,8 +231,8 @@ class ClusterAdmin(Caller):
         The backup includes every change acknowledged before this call. Raise `Conflict` if it cannot be stored.
         `progress` is called with the leader's current step every second or two.
         """
-        self._recall_all()  # this also detects a cluster without a leader before the long wait
-        return self._run_task(m.TakeBackup(), m.TakeBackupReply, progress, CHECKPOINT_TIMEOUT_S).status
+        self._recall_all()
+        return self._run_task(m.TakeBackup(), m.TakeBackupReply, progress).status
 
     def delegations(self) -> tuple[m.DelegationStatus, ...]:
         """Return the mounts that have directory delegations, or have lost them and may still have unsent changes."""

@@ -1,20 +1,17 @@
 """The client API for erasure policies."""
 
 import builtins
-import contextlib
-from collections.abc import Iterator
 
 from dfs import paths
 from dfs.client.rpc.masters import Caller
-from dfs.errors import InvalidArgument, Unsupported
+from dfs.errors import InvalidArgument
 from dfs.net import messages as m
 from dfs.rules.erasure import AFTER_DEFAULT_S, Code
-from dfs.rules.feature_level import LEVEL_ERASURE
 from dfs.rules.quantities import DURATION_MAX_S
 
 
 class Erasure(Caller):
-    """Erasure policies, available as `DfsClient.erasure`. They need the cluster secret and feature level 4.
+    """Erasure policies, available as `DfsClient.erasure`. They need the cluster secret.
 
     The leader converts the files under a policy in the background. The nearest policy above a file applies to it.
     """
@@ -27,8 +24,7 @@ class Erasure(Caller):
         path, code = paths.normalise(path), str(Code.parse(code))
         if not 0 <= after_s <= DURATION_MAX_S:
             raise InvalidArgument(f"after_s must be between 0 and {DURATION_MAX_S:.0f} seconds, got {after_s}")
-        with _explain_unsupported():
-            self._change(lambda call: m.SetErasure(call, path, code, round(after_s * 1000)), m.Done)
+        self._change(lambda call: m.SetErasure(call, path, code, round(after_s * 1000)), m.Done)
 
     def unset(self, path: str) -> None:
         """Remove the policy of a path; raise `NotFound` if it has none of its own.
@@ -36,22 +32,8 @@ class Erasure(Caller):
         Its files return to replication, unless they inherit another policy.
         """
         path = paths.normalise(path)
-        with _explain_unsupported():
-            self._change(lambda call: m.UnsetErasure(call, path), m.Done)
+        self._change(lambda call: m.UnsetErasure(call, path), m.Done)
 
     def list(self, path: str = "/") -> builtins.list[m.ErasurePolicy]:
         """Return the policies at and below a path, and the one that it inherits, sorted by path."""
-        with _explain_unsupported():
-            return [*self._ask(m.ListErasure(paths.normalise(path)), m.ListErasureReply).policies]
-
-
-@contextlib.contextmanager
-def _explain_unsupported() -> Iterator[None]:
-    """Replace the error of an older master, which names only an unknown message type."""
-    try:
-        yield
-    except Unsupported as error:
-        raise Unsupported(
-            f"erasure coding needs feature level {LEVEL_ERASURE}; upgrade every master and chunk server, then run"
-            " `dfs admin finish-upgrade`"
-        ) from error
+        return [*self._ask(m.ListErasure(paths.normalise(path)), m.ListErasureReply).policies]

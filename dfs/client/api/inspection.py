@@ -57,7 +57,7 @@ class Inspection(Caller):
         return self._ask(m.GetReport(), m.GetReportReply)
 
     def statistics(self) -> m.GetStatisticsReply:
-        """Return the chunks by wanted and live replicas, and the leader's request totals. Needs feature level 3."""
+        """Return the chunks by wanted and live replicas, and the leader's request totals."""
         return self._ask(m.GetStatistics(), m.GetStatisticsReply)
 
     def survey(

@@ -10,16 +10,14 @@ from dfs import paths
 from dfs.client.calls.attributes import creator
 from dfs.client.rpc.masters import Caller, Calls, Masters
 from dfs.client.rpc.paging import paged
-from dfs.errors import DeadlineExceeded, InvalidArgument, Unsupported
+from dfs.errors import DeadlineExceeded, InvalidArgument
 from dfs.net import messages as m
 from dfs.net.key_file import KeyFile
 from dfs.net.security.access_key import KEY_ID_SIZE
 from dfs.net.security.auth import ClusterKey
-from dfs.rules.feature_level import LEVEL_KEYS
 from dfs.rules.ids import ServerId
 from dfs.runtime.clock import SYSTEM_CLOCK, Deadline
 
-NEW_CLUSTER_POLL_S: Final = 0.1  # polling interval while a new cluster raises its feature level
 HEARTBEAT_POLL_S: Final = 0.1
 HEARTBEATS_AWAITED: Final = 2  # the second heartbeat shows that the reply to the first has arrived
 
@@ -60,16 +58,7 @@ class Keys(Caller):
         """
         fields = key_id or secrets.token_bytes(KEY_ID_SIZE), name, paths.normalise(path), int(parse_rights(rights))
         number, own_ids = self._secret.number, creator().creator
-        deadline = Deadline.after(self._timeout_s)
-        while True:
-            try:
-                return self._change(
-                    lambda call: m.CreateKey(call, *fields, number, expires_ms, owner, own_ids), m.KeyReply
-                ).key
-            except Unsupported:  # a new cluster reports the newest feature level shortly before it reaches it
-                if deadline.has_passed or self._ask(m.GetClusterStatus(), m.GetClusterStatusReply).level < LEVEL_KEYS:
-                    raise
-            time.sleep(NEW_CLUSTER_POLL_S)
+        return self._change(lambda call: m.CreateKey(call, *fields, number, expires_ms, owner, own_ids), m.KeyReply).key
 
     def rotate(self, name: str, *, expires_ms: int | None = None) -> m.KeyRecord:
         """Replace a key's secret, which invalidates the old one. `expires_ms` None keeps the expiry time.
@@ -111,10 +100,7 @@ class Keys(Caller):
                 )
 
     def _heartbeat_counts(self) -> dict[ServerId, int]:
-        counts = {it.server_id: it.heartbeat_count for it in self._ask(m.GetReport(), m.GetReportReply).loads}
-        if any(count < 0 for count in counts.values()):
-            raise Unsupported("the leader cannot tell which chunk servers know of changes to keys; upgrade the masters")
-        return counts
+        return {load.server_id: load.heartbeat_count for load in self._ask(m.GetReport(), m.GetReportReply).loads}
 
     def revoke(self, name: str, *, key_id: bytes = b"") -> m.KeyRecord:
         """Invalidate a key permanently and release its locks. With `key_id`, only if the key has that ID."""

@@ -13,8 +13,6 @@ from dfs.net.parts import ServerStatus
 from dfs.rules.addresses import host_of, is_loopback
 from dfs.rules.ids import id_text
 
-REMOVE_TIMEOUT_S = 300.0  # removal scans the whole chunk map, which is slow in a large cluster
-
 
 def room(servers: Iterable[ServerStatus]) -> tuple[int, int]:
     """Return (capacity, free) in bytes. A local disk shared by several loopback servers is counted once."""
@@ -61,8 +59,7 @@ class ServerAdmin(Caller):
 
     def remove(self, name: str, *, is_forced: bool = False, progress: Progress = None) -> m.RemoveServerReply:
         """Remove a stopped server. Unless `is_forced`, raise `Conflict` if some chunk is lost without it."""
-        self._ask(m.GetClusterStatus(), m.GetClusterStatusReply)  # detect an unresponsive leader before the long wait
-        return self._run_task(m.RemoveServer(name, is_forced), m.RemoveServerReply, progress, REMOVE_TIMEOUT_S)
+        return self._run_task(m.RemoveServer(name, is_forced), m.RemoveServerReply, progress)
 
     def balance(self, action: str, threshold: float) -> m.BalanceServersReply:
         """Control the balancer. `action` is "plan", "start" or "stop".

@@ -2,7 +2,6 @@
 
 import enum
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import partial
@@ -14,13 +13,11 @@ from msgspec.structs import replace
 from dfs import paths
 from dfs.client.diff import trees
 from dfs.client.diff.pages import MasterDiffer, changed_ranges
-from dfs.client.diff.trees import Listing as Listing  # noqa: PLC0414 - part of the API
 from dfs.client.rpc.masters import Caller, Calls, Masters, Progress
 from dfs.client.rpc.paging import paged
-from dfs.errors import InvalidArgument, NotFound, Unsupported
+from dfs.errors import InvalidArgument, NotFound
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind, SnapshotStatus
-from dfs.rules.feature_level import LEVEL_MIRRORS
 
 BEFORE_RESTORE: Final = "before-restore-"  # begins the name of the snapshot that keeps what a restore replaces
 
@@ -38,11 +35,10 @@ class Snapshots(Caller):
         masters: Masters,
         calls: Calls,
         timeout_s: float,
-        list_directory: Callable[[str], Iterator[FileStatus]],
         stat: Callable[[str], FileStatus] | None = None,
     ) -> None:
         super().__init__(masters, calls, timeout_s)
-        self._list_directory, self._stat = list_directory, stat
+        self._stat = stat
 
     def path(self, directory: str, name: str) -> str:
         """Return the path under which a snapshot's content can be read."""
@@ -80,17 +76,10 @@ class Snapshots(Caller):
     def space(self, *, progress: Progress = None) -> m.SnapshotSpace:
         """Have the leader compute how much space each snapshot of the cluster holds. This needs the cluster secret.
 
-        The time grows with the number of files; `progress` is called while it lasts. Raise `Unsupported` if the leader
-        runs release 0.4 or an earlier one.
+        The time grows with the number of files; `progress` is called while it lasts.
         """
         ask = partial(self._run_task, progress=progress)
-        try:
-            replies = list(paged(ask, m.MeasureSnapshots(), m.MeasureSnapshotsReply))
-        except Unsupported:
-            raise Unsupported(
-                "the leader runs a release that cannot measure single snapshots; upgrade the masters, or see "
-                "`dfs df` for the total"
-            ) from None
+        replies = list(paged(ask, m.MeasureSnapshots(), m.MeasureSnapshotsReply))
         return replace(replies[-1].space, entries=tuple(entry for reply in replies for entry in reply.space.entries))
 
     def set_schedule(
@@ -107,8 +96,7 @@ class Snapshots(Caller):
 
         The interval schedule takes a snapshot every `every_s` (whole minutes, up to a day) and keeps `keep` of them.
         None leaves a value unchanged. Keeping 0 removes a schedule but not its snapshots. A schedule never removes a
-        snapshot that it did not take. Return the directory's schedules. Raise `Unsupported` below feature level 3, or
-        below level 4 for an interval schedule.
+        snapshot that it did not take. Return the directory's schedules.
         """
         counts = hourly, daily, weekly, keep
         if any(count is not None and count < 0 for count in counts):
@@ -116,14 +104,9 @@ class Snapshots(Caller):
         path = paths.normalise(directory)
         hours, days, weeks, kept = (-1 if count is None else count for count in counts)
         interval_s = 0 if every_s is None else m.period_length_s(m.interval_period(every_s))
-        try:
-            return self._change(
-                lambda call: m.SetSchedules(call, path, hours, days, weeks, interval_s, kept), m.ListSchedulesReply
-            ).entries
-        except Unsupported:  # below LEVEL_INTERVALS
-            if interval_s or keep:
-                raise
-        return self._change(lambda call: m.SetSchedule(call, path, hours, days, weeks), m.ListSchedulesReply).entries
+        return self._change(
+            lambda call: m.SetSchedules(call, path, hours, days, weeks, interval_s, kept), m.ListSchedulesReply
+        ).entries
 
     def remove_schedule(self, directory: str) -> tuple[m.ScheduleStatus, ...]:
         """Remove and return the schedules of a directory, keeping their snapshots; raise `NotFound` if it has none."""
@@ -135,9 +118,8 @@ class Snapshots(Caller):
 
     def schedules(self, path: str = "/") -> Iterator[m.ScheduleStatus]:
         """Yield the snapshot schedules of a directory and of all directories below it, sorted by directory."""
-        with suppress(Unsupported):  # the masters predate schedules
-            for reply in paged(self._ask, m.ListSchedules(paths.normalise(path)), m.ListSchedulesReply):
-                yield from reply.entries
+        for reply in paged(self._ask, m.ListSchedules(paths.normalise(path)), m.ListSchedulesReply):
+            yield from reply.entries
 
     def changes(self, directory: str, old: str, new: str = "") -> Iterator[Change]:
         """Yield the changes from snapshot `old` to snapshot `new` (default: the live directory), sorted by path.
@@ -182,9 +164,8 @@ class Snapshots(Caller):
 
     def mirrors(self, path: str = "/") -> Iterator[m.MirrorStatus]:
         """Yield the mirrors at and below a directory, sorted by directory. `dfs.mirror.pull` creates one."""
-        with suppress(Unsupported):  # the masters predate mirrors
-            for reply in paged(self._ask, m.ListMirrors(paths.normalise(path)), m.ListMirrorsReply):
-                yield from reply.entries
+        for reply in paged(self._ask, m.ListMirrors(paths.normalise(path)), m.ListMirrorsReply):
+            yield from reply.entries
 
     def _differ(self, directory: str, old: str, new: str) -> tuple[trees.Differ, bool]:
         """Return the comparison of two snapshots, and whether the attributes of the directory itself differ."""
@@ -192,13 +173,8 @@ class Snapshots(Caller):
             raise InvalidArgument(f"cannot compare snapshot {old!r} with itself; specify two different snapshots")
         before = self.path(directory, old)
         after = self.path(directory, new) if new else paths.normalise(directory)
-        if self._has_feature_level(LEVEL_MIRRORS):
-            differ = MasterDiffer(self._ask, before, after)
-            return differ, trees.is_modified(*map(m.DiffEntry, differ.roots()))
-        return trees.listing_differ(partial(self._list_below, before), partial(self._list_below, after)), False
-
-    def _list_below(self, root: str, inner: str) -> Iterator[FileStatus]:
-        return self._list_directory(paths.join(root, inner) if inner else root)
+        differ = MasterDiffer(self._ask, before, after)
+        return differ, trees.is_modified(*map(m.DiffEntry, differ.roots()))
 
 
 class ChangeKind(enum.Enum):
@@ -225,12 +201,8 @@ class Change:
     old_path: str = field(default="", compare=False)  # of a modified entry
 
 
-def compare_trees(old: Listing, new: Listing) -> list[Change]:
-    """Return the differences sorted by path. Memory use depends on their number, not on the size of the trees."""
-    return _changes(trees.listing_differ(old, new))
-
-
 def _changes(differ: trees.Differ) -> list[Change]:
+    """Return the differences sorted by path. Memory use depends on their number, not on the size of the trees."""
     found = []
     for old, new, is_renamed in trees.with_renames(differ, prefers_names=True):
         if old is not None and new is not None:

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from dfs import paths
-from dfs.client.calls.versioned_directories import list_roots, versions_unsupported
+from dfs.client.calls.versioned_directories import list_roots
 from dfs.client.calls.versions import Version
 from dfs.client.namespace import NamespaceCalls, core_of
 from dfs.client.versioning import lookup
@@ -17,7 +17,6 @@ from dfs.errors import InvalidArgument, ReadOnly
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind
 from dfs.paths import AnyPath
-from dfs.rules.feature_level import LEVEL_CONSENT, LEVEL_VERSIONS
 
 
 class Versioning:
@@ -50,14 +49,8 @@ class Versioning:
 
         `allow_compliance_days` also enables locks. In a cluster with `compliance_consent`, it lets keys without the
         govern right set compliance locks of up to that length; 0 withdraws that consent. Setting it needs the govern
-        right and feature level 7.
+        right.
         """
-        if not self._core.has_feature_level(LEVEL_VERSIONS):
-            raise versions_unsupported()
-        if allow_compliance_days is not None and not self._core.has_feature_level(LEVEL_CONSENT):
-            if allow_compliance_days:  # a leader of release 0.6 would ignore it
-                raise versions_unsupported("limits on compliance mode", LEVEL_CONSENT)
-            allow_compliance_days = None
         path = paths.normalise(path)
         return self._core.change(
             lambda call: m.SetVersioning(
@@ -120,13 +113,13 @@ class Versioning:
         entry = lookup.entry_at(client, source)
         is_directory = entry is not None and entry.kind is Kind.DIRECTORY
         is_versioned = paths.split_snapshot(source) or lookup.root_of(client, source)
-        if is_versioned or (not is_directory and self._core.has_feature_level(LEVEL_VERSIONS)):
+        if is_versioned or not is_directory:
             past = read_past(client, source, at_ms)
             if past.entries if is_versioned else past.uses_trash or past.is_exact_file:
                 return TreeRestore(client, past, place, force=force, dry_run=dry_run).run()
             if is_versioned:
                 raise not_restorable(past)
-        elif source == place and is_directory:
+        elif source == place:
             raise InvalidArgument(
                 f"{paths.shown(source)} is not versioned; `dfs snapshot restore` rolls a directory back to a snapshot"
             )

@@ -14,14 +14,12 @@ from dfs import paths
 from dfs.client.rpc.masters import Caller
 from dfs.errors import DfsError, InvalidArgument, NoAttribute
 from dfs.net import messages as m
-from dfs.net.parts import TIME_MS_MAX, TIME_MS_MIN, TIME_NOW, FileStatus, Kind, LocatedFile, NewAttributes, split_time
+from dfs.net.parts import TIME_MS_MAX, TIME_MS_MIN, TIME_NOW, FileStatus, LocatedFile, NewAttributes, split_time
 from dfs.net.stamps import STAMP_XATTR
-from dfs.rules.feature_level import LEVEL_EARLY_TIMES
 from dfs.rules.inheritance import is_private
 from dfs.system import users
 lazy from dfs.system.file_names import LongPath
 
-MODES = {Kind.FILE: stat.S_IFREG | 0o644, Kind.DIRECTORY: stat.S_IFDIR | 0o755}  # defaults at feature level 1
 SET_IDS: Final = stat.S_ISUID | stat.S_ISGID
 
 
@@ -52,21 +50,18 @@ class AttributeCalls(Caller):
         """Set the modification time from `times` (seconds) or `ns` (nanoseconds), by default to the current time.
 
         Both are (atime, mtime) pairs, as in `os.utime`. The access time is ignored. The modification time is stored in
-        nanoseconds (microseconds below feature level 3) and clamped to the years 1000 to 9999 (from 1970 below feature
-        level 4).
+        nanoseconds and clamped to the years 1000 to 9999.
         """
         if times is not None and ns is not None:
             raise InvalidArgument("give `times` or `ns`, not both")
         if times is not None:
             ns = 0, round(times[1] * 1_000_000) * 1000  # a float does not resolve nanoseconds
-        new = (
-            NewAttributes(mtime_us=TIME_NOW) if ns is None else with_mtime(NewAttributes(), self.stored_time_ns(ns[1]))
-        )
+        new = NewAttributes(mtime_us=TIME_NOW) if ns is None else with_mtime(NewAttributes(), ns[1])
         self.set_attributes(path, new, follow_symlinks=follow_symlinks)
 
     def stored_time_ns(self, time_ns: int) -> int:
         """Return the time in nanoseconds that this cluster stores for a modification time, which it may clamp."""
-        return kept_time_ns(time_ns if time_ns >= 0 or self._has_feature_level(LEVEL_EARLY_TIMES) else 0)
+        return kept_time_ns(time_ns)
 
     def set_attributes(
         self, path: str, attributes: NewAttributes, *, follow_symlinks: bool = True, inode: int = 0, version: int = 0
@@ -212,7 +207,7 @@ def mode_of_source(source: object) -> int:
 
 
 def kept_time_us(time_ns: int) -> int:
-    """Convert a time to the form that every feature level accepts: microseconds in the years 1970 to 9999."""
+    """Convert a time to microseconds in the years 1970 to 9999."""
     return min(max(0, time_ns // 1000), TIME_MS_MAX * 1000)
 
 
@@ -230,10 +225,10 @@ def with_mtime(attributes: NewAttributes, time_ns: int) -> NewAttributes:
 def attributes_of(local_stat: os.stat_result, mtime_ns: int | None = None) -> NewAttributes:
     """Return a local file's mode and modification time, and its owner if this process runs as root.
 
-    `mtime_ns` is the result of `stored_time_ns` for the file. Without it, a time before 1970 is clamped.
+    `mtime_ns` replaces the file's time.
     """
     uid, gid = (local_stat.st_uid, local_stat.st_gid) if users.effective_user_id() == 0 else (None, None)
-    mtime_us, rest_ns = split_time(kept_time_ns(max(0, local_stat.st_mtime_ns)) if mtime_ns is None else mtime_ns)
+    mtime_us, rest_ns = split_time(kept_time_ns(local_stat.st_mtime_ns) if mtime_ns is None else mtime_ns)
     mode = stat.S_IMODE(local_stat.st_mode) if users.HAS_OWNERS else None  # a replaced file then keeps its mode
     return NewAttributes(mode, uid, gid, mtime_us, creator=_own_ids(), mtime_rest_ns=rest_ns)
 
@@ -260,10 +255,5 @@ def set_local(path: str | os.PathLike[str], status: FileStatus | LocatedFile) ->
 
 
 def normalized_status(status: FileStatus, path: str) -> FileStatus:
-    """Return the file `status` with its path set to `path`, and a default mode and times if the master sent none."""
-    if status.mode and status.path == path:
-        return status
-    if status.mode:
-        return msgspec.structs.replace(status, path=path)
-    time_us = status.mtime_ms * 1000
-    return msgspec.structs.replace(status, path=path, mode=MODES[status.kind], mtime_us=time_us, ctime_us=time_us)
+    """Return the file `status` with its path set to `path`."""
+    return status if status.path == path else msgspec.structs.replace(status, path=path)

@@ -6,12 +6,11 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Final
 
-from dfs.errors import DfsError, Unsupported
+from dfs.errors import DfsError
 from dfs.net.parts import FileLock
 
 WAIT_MS: Final = 400  # how long the leader holds a request; after 0.5 s a client starts to look for another leader
 RETRY_S: Final = 0.2
-UNSUPPORTED_S: Final = 60.0  # how long a cluster without queues is not asked again
 
 
 class LockTurns:
@@ -23,14 +22,13 @@ class LockTurns:
         self._lock = threading.Lock()
         self._listeners: list[Callable[[FileLock], None]] = []
         self._is_running = False
-        self._unsupported_until_s = 0.0
 
     @contextmanager
     def following(self, on_turn: Callable[[FileLock], None]) -> Iterator[None]:
         """Call `on_turn` in another thread with each request whose turn comes during the block."""
         with self._lock:
             self._listeners.append(on_turn)
-            if not self._is_running and time.monotonic() >= self._unsupported_until_s:
+            if not self._is_running:
                 with suppress(RuntimeError):  # at the thread limit, the waiters only poll
                     threading.Thread(target=self._run, name="dfs-lock-turns", daemon=True).start()
                     self._is_running = True
@@ -43,14 +41,12 @@ class LockTurns:
     def _run(self) -> None:
         while True:
             with self._lock:
-                if not self._listeners or time.monotonic() < self._unsupported_until_s:
+                if not self._listeners:
                     self._is_running = False
                     return
             try:
                 for ready in self._follow(WAIT_MS):
                     for on_turn in tuple(self._listeners):
                         on_turn(ready)
-            except Unsupported:
-                self._unsupported_until_s = time.monotonic() + UNSUPPORTED_S
             except DfsError:  # the waiters' own polls report it
                 time.sleep(RETRY_S)

@@ -87,10 +87,6 @@ class LockHolder(Caller):
         """Return whether `owner` may hold locks on the file."""
         return self._needs_fetch or (inode, is_flock, owner) in self._held
 
-    def has_level(self, level: int) -> bool:
-        """Return whether the cluster has reached a feature level."""
-        return self._has_feature_level(level)
-
     def may_have_any(self, inode: int, is_flock: bool) -> bool:
         """Return whether any owner is known to hold such locks on the file."""
         with self._lock:
@@ -314,7 +310,7 @@ class LockHolder(Caller):
             if self.id != holder:
                 return
             successor, sent_s = blake2b(holder, digest_size=ID_SIZE).digest(), boot_s()
-            with suppress(Conflict):  # below feature level 4, all locks are lost
+            with suppress(Conflict):  # the masters have forgotten the holder, so all locks are lost
                 self._change(lambda call: m.KeepLocks(call, holder, successor=successor), m.Done)
             kept = self._ask(m.ListLocks(successor), m.ListLocksReply).locks
             with self._lock:
@@ -372,7 +368,6 @@ class LockCalls(AttributeCalls):
         process dies or loses contact with the masters. Leaving the block then raises `Conflict`.
         """
         path = paths.normalise(path)
-        self._require_attributes()
         until_s = math.inf if timeout_s is None else time.monotonic() + timeout_s
         owner = next(self._lock_owners)
         while True:

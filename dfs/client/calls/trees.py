@@ -19,10 +19,9 @@ from typing import Final
 
 from dfs import paths
 from dfs.client.rpc.masters import Caller
-from dfs.errors import AccessDenied, DfsError, IsADirectory, LimitExceeded, NotFound, Unsupported
+from dfs.errors import AccessDenied, DfsError, IsADirectory, LimitExceeded, NotFound
 from dfs.net import messages as m
 from dfs.net.parts import CallId, FileStatus, Kind
-from dfs.rules.feature_level import LEVEL_PRESERVING_COPIES, LEVEL_RETAINED_REPLICAS, LEVEL_TREE_STEPS
 
 DRAFT_PREFIX: Final = ".dfs-cp-"
 _LINKS_SIZE_MAX: Final = 256 * 1024  # characters of hard links per step; the last group may exceed it
@@ -33,12 +32,6 @@ class TreeCalls(Caller):
     """The recursive operations behind `DfsClient.copy` and `DfsClient.set_replication`. Paths are normalized."""
 
     def _copy(self, source: str, target: str, *, recursive: bool, overwrite: bool, preserve: bool) -> FileStatus:
-        if preserve and not self._has_feature_level(LEVEL_PRESERVING_COPIES):  # an older leader would ignore the field
-            raise Unsupported(
-                f"preserving times and hard links in a copy needs feature level {LEVEL_PRESERVING_COPIES}; upgrade all "
-                "nodes, then run `dfs admin finish-upgrade`"
-            )
-
         def copy_at_once(path: str) -> FileStatus:
             return self._change(
                 lambda call: m.Copy(call, source, path, recursive, overwrite, preserve), m.StatReply
@@ -104,12 +97,12 @@ class TreeCalls(Caller):
     def _set_replication(self, path: str, replication: int, *, recursive: bool, retained: bool, is_node: bool) -> int:
         """Only the cluster secret (`is_node`) can raise the factor of snapshots and deleted files."""
         is_in_snapshot = paths.split_snapshot(path) is not None
-        if not ((retained or is_in_snapshot) and is_node and self._has_feature_level(LEVEL_RETAINED_REPLICAS)):
-            if retained:
-                what = "raising the replication factor of snapshots and deleted files needs"
-                if not is_node:
-                    raise AccessDenied(f"{what} the cluster secret, not an access key")
-                raise Unsupported(f"{what} feature level {LEVEL_RETAINED_REPLICAS}; run `dfs admin finish-upgrade`")
+        if retained and not is_node:
+            raise AccessDenied(
+                "raising the replication factor of snapshots and deleted files needs the cluster secret, not an "
+                "access key"
+            )
+        if not (is_node and (retained or is_in_snapshot)):
             return self._set_live_replication(path, replication, recursive=recursive)
         status = self._ask(m.Stat(path), m.StatReply).status
         if status.kind is Kind.DIRECTORY and not recursive:
@@ -142,8 +135,6 @@ class TreeCalls(Caller):
 
     def _large_tree(self, path: str) -> FileStatus | None:
         """Return the status of a directory that one command refused, or None if it cannot be handled in steps."""
-        if not self._has_feature_level(LEVEL_TREE_STEPS):
-            return None
         status = self._ask(m.Stat(path), m.StatReply).status
         return status if status.kind is Kind.DIRECTORY else None
 

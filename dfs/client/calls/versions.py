@@ -1,7 +1,6 @@
 """Find the versions of a path in its history, in the trash and in the snapshots of its ancestors.
 
-The masters look the path up in a whole page of snapshots or trash entries at once. Those of release 0.4 only list them,
-so the client asks for the path in each snapshot, and cannot tell what a deleted directory contains.
+The masters look the path up in a whole page of snapshots or trash entries at once.
 """
 
 import heapq
@@ -9,7 +8,6 @@ from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import zip_longest
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -18,7 +16,7 @@ from dfs import paths
 from dfs.client.calls.attributes import normalized_status
 from dfs.client.calls.versioned_directories import Ask, list_roots
 from dfs.client.rpc.paging import paged
-from dfs.errors import AccessDenied, InvalidName, LinkLoop, NotADirectory, NotFound, Unsupported
+from dfs.errors import AccessDenied, InvalidName, LinkLoop, NotADirectory, NotFound
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind, SnapshotStatus, TrashEntry
 from dfs.net.stamps import Stamp, split_version, stamp_of, stored_stamp, version_path
@@ -33,7 +31,7 @@ class Version:
     """A file or directory as it is kept in `snapshot`, in `trash_entry` or as the file version `stamp`.
 
     Only one of these is set. The trash entry may be a deleted directory that contains the path. `status` is None for a
-    delete marker, and for a trash entry if the masters run release 0.4.
+    delete marker, and if the path leads through a symbolic link in the trash.
     """
 
     path: str  # the path that it had, which differs from the requested one if that leads through a symbolic link
@@ -119,13 +117,12 @@ def versions_below(ask: Ask, directory: str) -> Iterator[Version]:
 
 
 def _listed(ask: Ask, request: m.ListVersions) -> Iterator[Version]:
-    with suppress(Unsupported):  # masters of an earlier release have none
-        for reply in paged(ask, request, m.ListVersionsReply):
-            for entry, is_latest in zip(reply.entries, reply.latest, strict=True):
-                if entry.kind is Kind.FILE:
-                    path, stamp = paths.join(request.path, entry.path), stamp_of(entry)
-                    status = None if stamp.is_marker else replace(entry, path=version_path(path, stamp.version_id))
-                    yield Version(path, stamp.time_us // 1000, status, stamp=stamp, is_latest=is_latest)
+    for reply in paged(ask, request, m.ListVersionsReply):
+        for entry, is_latest in zip(reply.entries, reply.latest, strict=True):
+            if entry.kind is Kind.FILE:
+                path, stamp = paths.join(request.path, entry.path), stamp_of(entry)
+                status = None if stamp.is_marker else replace(entry, path=version_path(path, stamp.version_id))
+                yield Version(path, stamp.time_us // 1000, status, stamp=stamp, is_latest=is_latest)
 
 
 def _live(path: str) -> str:
@@ -138,7 +135,7 @@ def _live(path: str) -> str:
 def _stat(ask: Ask, path: str, *, is_itself: bool = True) -> FileStatus:
     """Return a status with the resolved path, without waiting for the totals of a directory."""
     status: FileStatus = ask(m.Stat(path, is_itself=is_itself, without_totals=True), m.StatReply).status
-    return normalized_status(status, status.path)
+    return status
 
 
 def _routes(ask: Ask, path: str, root: str, *, follows_last: bool) -> list[_Route]:
@@ -172,10 +169,9 @@ def _target(ask: Ask, link: FileStatus) -> str:
 
 def in_trash(ask: Ask, path: str) -> Iterator[tuple[TrashEntry, Version]]:
     for reply in paged(ask, m.ListTrash(containing=path), m.ListTrashReply):
-        for entry, found in zip_longest(reply.entries, reply.statuses):
-            if entry.path == path or (entry.kind is Kind.DIRECTORY and paths.is_below(path, entry.path)):
-                status = None if found is None or found.path else normalized_status(found, path)
-                yield entry, Version(path, entry.deleted_ms, status, trash_entry=entry)
+        for entry, found in zip(reply.entries, reply.statuses, strict=True):
+            status = None if found.path else normalized_status(found, path)
+            yield entry, Version(path, entry.deleted_ms, status, trash_entry=entry)
 
 
 def _in_snapshots(ask: Ask, routes: list[_Route]) -> Iterator[Version]:
@@ -199,10 +195,8 @@ def _candidates(ask: Ask, directory: str, path: str) -> Iterator[tuple[SnapshotS
     request = m.ListSnapshots(directory, inner=_inner(directory, path) or paths.ROOT)
     with suppress(NotFound, NotADirectory):  # the directory has just been removed or renamed
         for reply in paged(ask, request, m.ListSnapshotsReply):
-            for snapshot, status in zip_longest(reply.entries, reply.statuses):
-                if snapshot.directory != directory:
-                    return  # release 0.4 goes on with the subdirectories
-                yield snapshot, _Candidate(path, status, bool(reply.statuses) and not (status and status.path))
+            for snapshot, status in zip(reply.entries, reply.statuses, strict=True):
+                yield snapshot, _Candidate(path, status, not (status and status.path))
 
 
 def _inner(directory: str, path: str) -> str:

@@ -3,7 +3,6 @@
 It is internal. `DfsClient`, `ObjectTree` and the mount each hold one, and add their own semantics on top of it.
 """
 
-import contextlib
 import math
 import threading
 from collections.abc import Sequence
@@ -16,10 +15,9 @@ from dfs.client.rpc.connections import READ_RULES, ChannelPool, ClusterAccess, F
 from dfs.client.rpc.interceptors import Interceptor
 from dfs.client.rpc.master_addresses import address_file
 from dfs.client.rpc.masters import Caller, Calls, Masters
-from dfs.errors import DfsError, InvalidArgument
+from dfs.errors import InvalidArgument
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, NewAttributes
-from dfs.rules.feature_level import LEVEL_EXTENT_PAGES
 from dfs.runtime.clock import Deadline
 lazy from dfs.client.core.transfers import Transfers
 lazy from dfs.client.read.chunks import ReplicaReader
@@ -86,8 +84,6 @@ class Core(Caller):
     ask = Caller._ask
     change = Caller._change
     has_feature_level = Caller._has_feature_level
-    knows_feature_level = Caller._knows_feature_level
-    require_attributes = Caller._require_attributes
 
     @property
     def transfers(self) -> Transfers:
@@ -139,20 +135,9 @@ class Core(Caller):
 
     def new_attributes(self, attributes: NewAttributes | None) -> NewAttributes:
         """Return the attributes for a new file or directory; the owner defaults to the user of this process."""
-        if attributes is None:
-            return creator()
-        if attributes.xattrs:  # at feature level 1 a mode may be dropped silently, but extended attributes may not
-            self.require_attributes()
-        return with_creator(attributes)
+        return creator() if attributes is None else with_creator(attributes)
 
-    def merged(self, path: str, status: FileStatus) -> FileStatus:
-        """Below feature level 3, merge some extents of a file that a write left fragmented. Return its status."""
-        if (merge := self.transfers.merge).is_due(status):
-            # The write has succeeded, so a compaction error must not make the caller retry it. On a conflict, return
-            # the status of this write: a later revision would include changes that the caller has not seen.
-            with contextlib.suppress(DfsError):
-                if not self.has_feature_level(LEVEL_EXTENT_PAGES):
-                    return merge.merge(path, status, self.ask(merge.random_page(path, status), m.LocateReply))
+    def merged(self, _path: str, status: FileStatus) -> FileStatus:
         return status
 
     def close(self, locks: LockHolder) -> None:

@@ -1,7 +1,6 @@
 """The objects through which one client reads and writes file content. `Core` loads this module on first use."""
 
 from dfs.client.appender import Appender, finish_appending
-from dfs.client.legacy.merging import InlineMerge
 from dfs.client.plan import ServerHealth
 from dfs.client.read.adoption import adopt
 from dfs.client.read.chunks import ReplicaReader
@@ -38,9 +37,8 @@ class Transfers:
         health = ServerHealth()
         self.reader = ReplicaReader(pool, health, self._local, timeout_s, rack=reads.rack, is_hedged=reads.hedged)
         writer, reserve = ChunkWriter(pool, health, timeout_s), ChunkReserve(masters, health)
-        self.upload = Upload(masters, calls, timeout_s, writer, reserve, parallel, not access.old_clients)
+        self.upload = Upload(masters, calls, timeout_s, writer, reserve, parallel)
         self.download = Download(masters, pool, self.reader, timeout_s, parallel, stale_ms)
-        self.merge = InlineMerge(self.download, self.upload)
 
     def appender(self, path: str, *, create: bool, identity: bytes | None, inode: int = 0, seen: int = 0) -> Appender:
         """Return an appender of records. `inode` and `seen` are the preconditions of `OpenTail`."""

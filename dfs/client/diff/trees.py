@@ -4,10 +4,8 @@ A `Differ` compares single directories. It is called with all pairs of one level
 depth of the changes. Paths are relative, and "" is the root.
 """
 
-import heapq
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from itertools import groupby
 from typing import Final, NamedTuple, TypeGuard
 
 from dfs.net.messages import DiffEntry, Difference, DirectoryPair
@@ -18,7 +16,6 @@ SEARCHED_MAX = 250_000  # created and deleted entries in memory, beyond which no
 SMALL_TREE: Final = 100  # entries; listing such a tree needlessly costs less than another round trip
 
 Differ = Callable[[Sequence[DirectoryPair]], Iterator[Difference]]  # yields what `DiffDirectories` lists
-Listing = Callable[[str], Iterator[FileStatus]]  # lists a directory, sorted by name
 
 
 class Located(NamedTuple):
@@ -54,22 +51,6 @@ def is_modified(old: DiffEntry, new: DiffEntry) -> bool:
 
 def _attributes(status: FileStatus) -> object:
     return status.mode, status.uid, status.gid, [it for it in status.xattrs if it[0] != STAMP_XATTR]
-
-
-def listing_differ(old: Listing, new: Listing) -> Differ:
-    """Return a `Differ` that lists both directories in full, for masters that cannot compare them."""
-
-    def entries(listing: Listing, path: str | None, side: int) -> Iterator[tuple[str, int, DiffEntry]]:
-        return ((it.path, side, DiffEntry(it, it.version)) for it in (() if path is None else listing(path)))
-
-    def differ(pairs: Sequence[DirectoryPair]) -> Iterator[Difference]:
-        for index, (old_path, new_path) in enumerate(pairs):
-            merged = heapq.merge(entries(old, old_path, 0), entries(new, new_path, 1))
-            for name, group in groupby(merged, key=lambda item: item[0]):
-                sides = {side: entry for _, side, entry in group}
-                yield Difference(index, name, sides.get(0), sides.get(1))
-
-    return differ
 
 
 def by_path(differ: Differ, top: DirectoryPair = ("", "")) -> Iterator[tuple[str, DiffEntry | None, DiffEntry | None]]:

@@ -467,8 +467,7 @@ def is_hole(extent: LocatedExtent) -> bool:
 
 
 def has_holes(revision: FileRevision) -> bool:
-    known = revision.first.extents if revision.first else ()
-    return revision.status.hole_size > 0 or any(map(is_hole, known))  # old masters report 0
+    return revision.status.hole_size > 0
 
 
 def _check_range(offset: int, length: int | None) -> None:

@@ -1,11 +1,6 @@
-"""Locate the extents of one revision of a file by byte range.
-
-Masters below feature level 3 ignore the range and answer by extent index. The client then pages forward from the
-nearest extent whose index it knows.
-"""
+"""Locate the extents of one revision of a file by byte range."""
 
 import time
-from bisect import bisect_right
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Final, Protocol
@@ -50,7 +45,6 @@ class FileRevision:
     first: m.LocateReply | None = None  # the reply to `open`, until one of its extents has moved
     tail: TailSource | None = None
     _number: int = 0
-    _page_starts: list[tuple[int, int]] = field(default_factory=lambda: [(0, 0)])  # (offset, index), sorted
 
     def open(
         self, wanted: range = WHOLE_FILE, count: int = 0, *, since: int = 0, with_tail: bool = True
@@ -62,7 +56,7 @@ class FileRevision:
         deadline = Deadline.after(self.timeout_s)
         while True:
             self.first = self._ask(
-                m.Locate(self.path, 0, since, offset=wanted.start, length=len(wanted), count=count), deadline
+                m.Locate(self.path, version=since, offset=wanted.start, length=len(wanted), count=count), deadline
             )
             self.status, self.tail = self.first.status, None
             if not self.first.tail or not with_tail:
@@ -145,29 +139,19 @@ class FileRevision:
     def page(self, offset: int, count: int = 0, *, length: int = 0, deadline: Deadline | None = None) -> m.LocateReply:
         """Return consecutive extents that include the one at `offset`, which must be below `sealed_size`."""
         deadline = deadline or Deadline.after(self.timeout_s)
-        while True:
-            start, index = self._page_starts[bisect_right(self._page_starts, offset, key=lambda pair: pair[0]) - 1]
-            message = m.Locate(
-                self.path, index, self._number, offset=offset, length=length, count=count, takes_retained=self.retain
+        message = m.Locate(
+            self.path, version=self._number, offset=offset, length=length, count=count, takes_retained=self.retain
+        )
+        page = self._ask(message, deadline)
+        if not page.first_offset <= offset < _end_of(page):
+            raise errors.ProtocolError(
+                f"a master returned the wrong part of the file's extent list for offset {offset} of {self.path!r}; "
+                "see `dfs fsck`"
             )
-            page = self._ask(message, deadline)
-            if page.first_offset <= offset < _end_of(page):
-                return page
-            if page.first_offset != start or not page.extents or not page.has_more:
-                raise errors.ProtocolError(
-                    f"a master returned the wrong part of the file's extent list for offset {offset} of "
-                    f"{self.path!r}; check that it runs this version of dfs, and see `dfs fsck`"
-                )
+        return page
 
     def _ask(self, message: m.Locate, deadline: Deadline) -> m.LocateReply:
-        page = self._call(structs.replace(message, takes_inline=True, knows_holes=True, retain=self.retain), deadline)
-        if page.first_extent >= 0:
-            return page
-        if page.has_more:
-            self._page_starts = sorted({*self._page_starts, (_end_of(page), message.first_extent + len(page.extents))})
-        return structs.replace(page, first_extent=message.first_extent)
-
-    def _call(self, message: m.Locate, deadline: Deadline) -> m.LocateReply:
+        message = structs.replace(message, takes_inline=True, knows_holes=True, retain=self.retain)
         if self.stale_ms:
             try:
                 return self.masters.call_any(structs.replace(message, stale_ms=self.stale_ms), m.LocateReply, deadline)

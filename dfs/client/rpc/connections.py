@@ -54,8 +54,8 @@ Verify = Callable[[Channel, Deadline], None]
 class KeyRefused(AuthenticationFailed, TokenInvalid):
     """A chunk server refused a revoked or rotated access key.
 
-    It has the code of `AuthenticationFailed`, which the masters raise for such a key. Chunk servers send, and earlier
-    releases of the library raise, `TokenInvalid`, so programs may catch either.
+    It has the code of `AuthenticationFailed`, which the masters raise for such a key. Chunk servers send
+    `TokenInvalid`, so programs may catch either.
     """
 
 
@@ -141,7 +141,7 @@ class ChannelPool:
             except ConnectionFailed, DeadlineExceeded:
                 continue
             except DfsError:
-                if via:  # for example, the follower runs an older release
+                if via:  # for example, the follower is overloaded
                     continue
                 break  # the leader is reachable, and would refuse a relayed connection too
             self.set_route(address, via)
@@ -337,8 +337,7 @@ class ClusterAccess:
     """The parameters for connecting to a cluster: its name, its masters and one credential.
 
     `masters` lists the client addresses (host:port) of some or all masters; one reachable master is enough.
-    `old_clients` is the setting of that name in cluster.ini. With it, uploads store holes as zeros, because format 1
-    clients cannot read sparse files.
+    `old_clients` is ignored.
 
     The credential is `secret_file` (the cluster secret), `key_file` (an access key; see `from_key_file`) or `key` (an
     access key in memory, which cannot be pickled). `root` is the directory to which the access key is confined. After
@@ -371,7 +370,7 @@ class ClusterAccess:
     def from_config(cls, config: ClusterConfig) -> ClusterAccess:
         """Return the access parameters from a parsed cluster.ini."""
         addresses = tuple(master.address for master in config.masters)
-        return cls(config.name, addresses, config.secret_file, config.old_clients, encrypt=config.encrypt)
+        return cls(config.name, addresses, config.secret_file, encrypt=config.encrypt)
 
     @classmethod
     def from_key_file(cls, path: str | os.PathLike[str]) -> ClusterAccess:

@@ -54,7 +54,6 @@ from dfs.net.blocking.channel import Channel, expect
 from dfs.net.members import hinted_masters
 from dfs.net.parts import CallId
 from dfs.rules.addresses import way_to_start
-from dfs.rules.feature_level import LEVEL_ATTRIBUTES
 from dfs.rules.ids import ID_SIZE, SessionId, new_session_id
 from dfs.runtime.clock import Deadline, StallTimeout, boot_s, random_fraction, running_s
 from dfs.runtime.log import get_logger
@@ -826,30 +825,19 @@ class Caller:
             self._known_level = self._ask(m.GetClusterStatus(), m.GetClusterStatusReply).level
         return self._known_level >= level
 
-    def _knows_feature_level(self, level: int) -> bool:
-        """Return whether `_has_feature_level` would return True without a request."""
-        return self._known_level >= level
-
-    def _require_attributes(self) -> None:
-        """Raise `Unsupported` at feature level 1, where masters ignore attributes and preconditions."""
-        if not self._has_feature_level(LEVEL_ATTRIBUTES):
-            raise Unsupported("the cluster's feature level is too low for this; run `dfs admin finish-upgrade`")
-
     def _ask[T: m.Message](self, message: m.Message, reply: type[T]) -> T:
         return self._masters.call(message, reply, Deadline.after(self._timeout_s))
 
-    def _run_task[T: m.Message](
-        self, message: m.Message, reply: type[T], progress: Progress = None, timeout_s: float = 0.0
-    ) -> T:
-        """Ask for a task of the leader, and wait while it runs. `timeout_s` allows for leaders that have no tasks."""
-        message, timeout_s = replace(message, run=os.urandom(ID_SIZE)), max(timeout_s, self._timeout_s)
-        deadline = Deadline.after(timeout_s)
+    def _run_task[T: m.Message](self, message: m.Message, reply: type[T], progress: Progress = None) -> T:
+        """Ask for a task of the leader, and wait while it runs."""
+        message = replace(message, run=os.urandom(ID_SIZE))
+        deadline = Deadline.after(self._timeout_s)
         while True:
             try:
                 return self._masters.call(message, reply, deadline, is_patient=False)
             except DfsError as error:
                 if IN_PROGRESS in error.details:
-                    deadline = Deadline.after(timeout_s)
+                    deadline = Deadline.after(self._timeout_s)
                     if progress is not None:
                         progress(error.message)
                 elif error.retry is not Retry.SAME or deadline.remaining_s() <= TASK_RETRY_S:

@@ -46,7 +46,8 @@ def _following(request: m.Message, reply: m.Message) -> m.Message | None:
         case m.DiffFileReply():
             return None if reply.next_offset is None else replace(request, offset=reply.next_offset)
         case m.LocateReply() if isinstance(request, m.Locate):
-            return replace(request, first_extent=request.first_extent + len(reply.extents)) if reply.has_more else None
+            end = reply.first_offset + sum(extent.length for extent in reply.extents)
+            return replace(request, offset=end) if reply.has_more else None
         case m.SurveyFilesReply():
             following = replace(request, after=reply.after, extents_told=reply.extents_told)
             return following if reply.has_more and following != request else None

@@ -12,7 +12,6 @@ from dfs.client.versioning.lookup import by_name, history, root_of, roots_below,
 from dfs.client.versioning.report import VersionsReport
 from dfs.errors import InvalidArgument
 from dfs.net import messages as m
-from dfs.rules.feature_level import LEVEL_TIMELINES
 
 BATCH_MAX: Final = 250  # versions per command, so that the masters' other clients do not wait long
 
@@ -39,8 +38,7 @@ class Removal:
         for versions in contents, markers:
             for batch in batched(versions, BATCH_MAX):
                 self._delete(list(batch), 0, only_old=True)
-        core = core_of(self._client)
-        if core.has_feature_level(LEVEL_TIMELINES) and not paths.split_snapshot(path):
+        if not paths.split_snapshot(path):
             for top in [path] if root_of(self._client, path) else roots_below(self._client, path):
                 self._forget(top)
         return self._report

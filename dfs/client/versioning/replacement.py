@@ -8,14 +8,13 @@ from stat import S_ISREG
 
 from dfs import paths
 from dfs.client.calls.trees import DRAFT_PREFIX
-from dfs.client.namespace import NamespaceCalls, core_of
+from dfs.client.namespace import NamespaceCalls
 from dfs.client.versioning.lookup import history, root_of
 from dfs.client.versioning.removal import Removal
 from dfs.errors import AlreadyExists, DfsError
 from dfs.net.messages import VersioningSettings, VersioningState, VersioningStatus
 from dfs.net.parts import FileStatus, Kind
 from dfs.paths import shown
-from dfs.rules.feature_level import LEVEL_PRESERVING_COPIES
 from dfs.runtime.clock import SYSTEM_CLOCK
 
 
@@ -26,8 +25,7 @@ def keeps_versions(root: VersioningStatus | None) -> bool:
 
 def copy_exactly(client: NamespaceCalls, source: str, target: str, *, is_regular: bool) -> FileStatus:
     """Copy an entry to a vacant path. The copy keeps its permissions, and inherits none from its new directory."""
-    preserve = core_of(client).has_feature_level(LEVEL_PRESERVING_COPIES)
-    return client.copy(source, target, recursive=not is_regular, preserve=preserve)
+    return client.copy(source, target, recursive=not is_regular, preserve=True)
 
 
 class Replacer:

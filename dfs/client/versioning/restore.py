@@ -14,7 +14,7 @@ from dfs.client.versioning.report import RestoreStep, VersionsReport
 from dfs.errors import InvalidArgument, QuotaExceeded, Unsupported
 from dfs.net.parts import FileStatus, Kind
 from dfs.paths import shown
-from dfs.rules.feature_level import LEVEL_INODES, LEVEL_TRASHED_DIRECTORIES
+from dfs.rules.feature_level import LEVEL_TRASHED_DIRECTORIES
 
 
 @contextmanager
@@ -42,7 +42,7 @@ def restore_version(client: NamespaceCalls, version: Version, target: str, *, fo
         can_undelete = entry.path == target or core_of(client).has_feature_level(LEVEL_TRASHED_DIRECTORIES)
         if can_undelete:
             return client.undelete(target, trash_id=entry.trash_id)
-    source = _source(client, version)
+    source = _source(version)
     is_regular = S_ISREG(client.lstat(source).mode)  # fails before anything has changed
     if current is None:
         make_parents(client, target, version.path, version.version_id, version.time_ms)
@@ -63,14 +63,14 @@ def restore_saved(
     return VersionsReport(count, snapshot=version.snapshot, steps=[RestoreStep("restore", target, version.version_id)])
 
 
-def _source(client: NamespaceCalls, version: Version) -> str:
+def _source(version: Version) -> str:
     """Return the path from which a version is copied. In the trash, only a file has one."""
     status, entry = version.status, version.trash_entry
     if entry is None:
         if status is None:
             raise InvalidArgument(f"the snapshot does not contain {shown(version.path)}")
         return status.path
-    if status is None or status.kind is Kind.DIRECTORY or not core_of(client).has_feature_level(LEVEL_INODES):
+    if status is None or status.kind is Kind.DIRECTORY:
         raise Unsupported(
             f"trash entry {entry.trash_id} can only return as a whole to {shown(entry.path)}, which must not exist; "
             "use `dfs undelete`"

@@ -12,7 +12,7 @@ from dfs.client.namespace import NamespaceCalls, core_of
 from dfs.client.rpc.paging import paged
 from dfs.client.versioning.lookup import by_name, entry_at, history
 from dfs.client.versioning.past import PastTree, Source
-from dfs.errors import AccessDenied, Conflict, NotFound, Unsupported
+from dfs.errors import AccessDenied, Conflict, NotFound
 from dfs.net import messages as m
 from dfs.net.parts import CallId, FileStatus, Kind
 from dfs.net.stamps import is_temporary, stored_stamp
@@ -66,11 +66,8 @@ def _sealing(path: str, call: CallId) -> m.AppendExtents:
 
 
 def _records(client: NamespaceCalls, top: str, at_us: int) -> Iterator[m.PastRecord]:
-    try:
-        for reply in paged(core_of(client).ask, m.ListPast(top, at_us), m.ListPastReply):
-            yield from (it for it in reply.records if not _is_temporary(top, it.path))
-    except Unsupported:  # masters of an earlier release
-        yield m.PastRecord(top, m.PastKind.UNRECORDED, 0)
+    for reply in paged(core_of(client).ask, m.ListPast(top, at_us), m.ListPastReply):
+        yield from (it for it in reply.records if not _is_temporary(top, it.path))
 
 
 def _entries(client: NamespaceCalls, top: str, status: FileStatus, place: str) -> Iterator[tuple[str, FileStatus]]:

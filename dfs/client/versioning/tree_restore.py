@@ -229,7 +229,7 @@ class TreeRestore:
         return all(one == other for one, other in zip_longest(self._extents(entry.path), self._extents(wanted.path)))
 
     def _extents(self, path: str) -> Iterator[tuple[bytes, int, int]]:
-        request = m.Locate(path, takes_inline=True, knows_holes=True)
+        request = m.Locate(path, takes_inline=True, knows_holes=True, offset=0, count=m.LOCATE_EXTENTS_MAX)
         for reply in paged(core_of(self._client).ask, request, m.LocateReply):
             yield from ((it.handle, it.chunk_offset, it.length) for it in reply.extents)
 

@@ -1,6 +1,5 @@
 """Small files packed into shared chunks can be read and fail individually. Uses an in-memory cluster."""
 
-import io
 import os
 import random
 from collections.abc import Callable, Iterator
@@ -13,7 +12,6 @@ from dfs.client import packs as packs_module
 from dfs.client.packs import PackEvents, PackItem
 from dfs.client.read.chunks import ReplicaReader
 from dfs.client.unpacking import UnpackEvents, UnpackItem, is_packable
-from dfs.client.write.upload import Upload
 from dfs.errors import (
     AlreadyExists,
     Conflict,
@@ -25,7 +23,6 @@ from dfs.errors import (
 )
 from dfs.net.messages import LocateManyReply
 from dfs.net.parts import Kind
-from dfs.rules.feature_level import LEVEL
 from dfs.rules.small_data import PACKED_FILE_SIZE_MAX
 from tests.support.credentials import both_credentials
 from tests.support.in_process.cluster import MemoryCluster
@@ -292,30 +289,6 @@ def test_repack_reclaims_the_space_of_deleted_files(client: DfsClient, tmp_path:
     assert {name: client.stat(f"/thin/{name}").mtime_ms for name in kept} == times
     again = client.repack("/thin")
     assert (again.chunk_count, again.file_count) == (0, 0), "sufficiently full chunks are not repacked"
-
-
-@pytest.mark.guarantee("Files in a batch are independent")
-def test_repack_skips_concurrently_changed_files(
-    client: DfsClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("dfs.client.filesystem.LEVEL_COMPACTION", LEVEL + 1)  # as in a cluster that is not upgraded
-    kept = thinned(client, tmp_path / "tree", "/busy", 10)
-    full = sorted(name for name, data in kept.items() if data)
-    changed, removed = full[0], full[1]
-    store_pack = Upload.store_pack
-
-    def with_others(upload: Upload, *arguments: object) -> object:
-        monkeypatch.setattr(Upload, "store_pack", store_pack)
-        client.put(io.BytesIO(b"another"), f"/busy/{changed}", overwrite=True)
-        client.delete(f"/busy/{removed}", skip_trash=True)
-        return store_pack(upload, *arguments)  # type: ignore[arg-type]
-
-    monkeypatch.setattr(Upload, "store_pack", with_others)
-    report = client.repack("/busy")
-    assert report.conflict_count == 2
-    assert report.file_count == len(full) - 2
-    got, _ = get_tree(client, "/busy", tmp_path / "back")
-    assert got == {**{name: data for name, data in kept.items() if name != removed}, changed: b"another"}
 
 
 def test_file_with_an_invalid_name_fails_alone(client: DfsClient, tmp_path: Path) -> None:

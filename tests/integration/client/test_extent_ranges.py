@@ -6,7 +6,6 @@ import random
 
 import pytest
 
-from dfs.client.legacy import merging
 from dfs.client.parallel import Cancellation
 from dfs.errors import Conflict
 from dfs.master.files import retained_extents
@@ -257,11 +256,3 @@ def test_client_that_pages_by_index_never_mixes_two_layouts(cluster, client):
     assert client.write_at("/f", 0, b"x", version=seen).version > seen
     with pytest.raises(Conflict):
         client.write_at("/f", 0, b"y", version=seen)
-
-
-def test_below_level_3_a_commit_merges_one_bounded_run(client, monkeypatch):
-    content = fragmented(client, 1100)
-    monkeypatch.setattr(client._core, "has_feature_level", lambda _level: False)
-    monkeypatch.setattr(merging, "MERGE_SIZE_MAX", 64 * BLOCK)
-    assert client.write_at("/f", 0, content(0, 1)).extent_count == 1100 - 63
-    assert b"".join(map(bytes, client.read("/f"))) == content()

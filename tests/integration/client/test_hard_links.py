@@ -11,13 +11,12 @@ import pytest
 from dfs import paths
 from dfs.client import DfsClient
 from dfs.client.api.snapshots import ChangeKind
-from dfs.errors import AlreadyExists, IsADirectory, LimitExceeded, NotFound, Unsupported
+from dfs.errors import AlreadyExists, IsADirectory, LimitExceeded, NotFound
 from dfs.net import messages as m
-from dfs.rules.feature_level import LEVEL
 from dfs.testing.cluster import ClusterUnderTest
 from dfs.testing.memory_client import MemoryClient
 from tests.support.in_process.cluster import MemoryCluster
-from tests.support.in_process.commands import Dfs, cluster_at_level
+from tests.support.in_process.commands import Dfs
 
 pytestmark = pytest.mark.long
 
@@ -145,21 +144,6 @@ def test_ln_stat_rm_and_mv(client: DfsClient, dfs: Dfs) -> None:
     assert b"in the trash until" in dfs("rm", "/a")
 
 
-def test_repack_moves_a_linked_file_once(client: DfsClient, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dfs.client.filesystem.LEVEL_COMPACTION", LEVEL + 1)  # as in a cluster that is not upgraded
-    data = {f"/pack/{number}": os.urandom(20_000) for number in range(10)}
-    client.put_many(data, parents=True)
-    for number in range(1, 10):
-        client.link("/pack/0", f"/pack/{number}", overwrite=True)
-    before = client.link("/pack/0", "/outside")
-    report = client.repack("/pack")
-    assert (report.file_count, report.size, report.conflict_count) == (1, 20_000, 0)
-    after = client.stat("/outside")
-    assert (after.inode, after.link_count, after.mtime_ns) == (before.inode, 11, before.mtime_ns)
-    assert after.version == client.stat("/pack/9").version != before.version
-    assert content(client, "/outside") == data["/pack/0"]
-
-
 def test_compact_and_du_with_links(client: DfsClient, dfs: Dfs) -> None:
     client.put(b"1", "/d/a", parents=True)
     client.link("/d/a", "/d/b")
@@ -277,20 +261,6 @@ def test_sync_does_not_link_to_a_file_whose_transfer_failed(client: DfsClient, d
     os.link("tree/a", "tree/b")
     assert "quota" in dfs.error("sync", "-H", "tree", "dfs:/tree")
     assert content(client, "/tree/b") == b"old b"
-
-
-@pytest.mark.parametrize("level", [1, 2])
-def test_links_need_a_finished_upgrade(tmp_path: Path, level: int) -> None:
-    (tmp_path / "tree").mkdir()
-    with cluster_at_level(tmp_path, level) as cluster, cluster.client() as client:
-        client.put(b"data", "/d/a", parents=True)
-        with pytest.raises(Unsupported, match="finish-upgrade"):
-            client.link("/d/a", "/d/b")
-        dfs = Dfs(client)
-        assert "finish-upgrade" in dfs.error("sync", "-H", str(tmp_path / "tree"), "dfs:/tree")
-        assert not client.exists("/tree")
-        dfs("sync", "-aH", "dfs:/d", str(tmp_path / "tree"))
-    assert (tmp_path / "tree/a").read_bytes() == b"data"
 
 
 def test_links_survive_export_and_import_and_pass_fsck(tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from dfs.cli.context import Cli
 from dfs.cli.group import cli
 from dfs.client.calls import trees
-from dfs.errors import AlreadyExists, Conflict, InvalidArgument, QuotaExceeded, ReadOnly, Unsupported
+from dfs.errors import AlreadyExists, Conflict, InvalidArgument, QuotaExceeded, ReadOnly
 from dfs.master.state.handlers import content_commands, tree_commands, tree_steps
 from dfs.net import messages as m
 from tests.support.in_process.cluster import MemoryCluster
@@ -131,17 +131,6 @@ def test_only_a_preserving_copy_keeps_the_time(client, flag, is_kept):
     client.put(b"", "/z")
     assert run(client, "cp", flag, "-f", "/tree/z", "/z").output == ""
     assert (client.stat("/z").mtime_ns == old) is is_kept
-
-
-def test_below_feature_level_6_the_command_warns_and_the_library_refuses(tmp_path, monkeypatch):
-    monkeypatch.setattr("dfs.master.admin.upgrade.LEVEL", 5)
-    with MemoryCluster(tmp_path) as cluster, cluster.client() as client:
-        client.put_many({"/a/f": b"x", "/b/f": b"y", "/out/f": b""}, parents=True)
-        with pytest.raises(Unsupported, match="feature level 6"):
-            client.copy("/a", "/out/a", recursive=True, preserve=True)
-        result = run(client, "cp", "-a", "/a", "/b", "/out")
-        assert (result.exit_code, result.stdout, names(client, "/out")) == (0, "", ["a", "b", "f"])
-        assert result.stderr.count("warning: the copy gets the current time") == 1
 
 
 @pytest.mark.parametrize("flag", ["-a", "-r"])

@@ -22,7 +22,6 @@ from dfs.errors import (
     IsADirectory,
     NotADirectory,
     NotFound,
-    Unsupported,
 )
 from tests.support.in_process.cluster import MemoryCluster
 
@@ -116,7 +115,6 @@ def test_walk_is_paged_and_in_directory_order(client: DfsClient, monkeypatch: py
     assert list(client.walk("/tree")) == [(path, client.stat(path)) for path in expected]
     monkeypatch.setattr("dfs.net.messages.LIST_LIMIT_MAX", 1)
     assert [path for path, _ in client.walk("/tree")] == expected
-    assert [path for path, _ in client._walk_by_directory("/tree")] == expected, "the fallback for older masters"
     assert [path for path, _ in client.walk("/tree/b")] == ["/tree/b"]
     walk = client.walk("/tree")
     next(walk)
@@ -235,7 +233,7 @@ def test_files_of_a_batch_fail_independently(client: DfsClient) -> None:
         client.put_many({"/each/stream": io.BytesIO()})
 
 
-def test_get_many_pages_and_falls_back_for_older_masters(client: DfsClient, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_get_many_pages(client: DfsClient, monkeypatch: pytest.MonkeyPatch) -> None:
     files = {f"/pages/{number}": os.urandom(number) for number in range(20)}
     client.put_many(files, parents=True)
     with monkeypatch.context() as patch:
@@ -243,12 +241,6 @@ def test_get_many_pages_and_falls_back_for_older_masters(client: DfsClient, monk
         patch.setattr("dfs.client.batch_reads.HELD_SIZE_MAX", 10)
         patch.setattr("dfs.client.batch_reads.PATHS_SIZE_MAX", 50)
         assert client.get_many(files) == files
-
-    def refuse(*_: object) -> None:
-        raise Unsupported("an earlier release")
-
-    monkeypatch.setattr(client, "_look", refuse)
-    assert client.get_many(files) == files
 
 
 def test_get_files_writes_local_files(client: DfsClient, tmp_path: Path) -> None:

@@ -28,9 +28,7 @@ from dfs.errors import (
     NotADirectory,
     NotFound,
     QuotaExceeded,
-    Unsupported,
 )
-from dfs.master.admin.upgrade import UpgradeCoordinator
 from dfs.testing.cluster import wait_until
 from tests.support.credentials import both_credentials
 from tests.support.in_process.cluster import MemoryCluster
@@ -279,18 +277,6 @@ def test_write_buffers_are_reused(client: DfsClient, monkeypatch: pytest.MonkeyP
 # --- transactions -------------------------------------------------------------------------------------------
 
 
-@pytest.fixture
-def unupgraded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[DfsClient]:
-    """A client of a cluster whose upgrade is not finished."""
-
-    async def wait(*_: object) -> None:
-        """Leave the feature level unchanged."""
-
-    monkeypatch.setattr(UpgradeCoordinator, "raise_level", wait)
-    with MemoryCluster(tmp_path) as running, running.client() as found:
-        yield found
-
-
 def test_transaction_is_atomic(client: DfsClient) -> None:
     contents = {f"/d/{size}": os.urandom(size) for size in [0, 1, 700_000, 800_000, 2 * CHUNK + 5]}
     with client.transaction(parents=True) as transaction:
@@ -427,13 +413,3 @@ def test_mutations_accept_a_version_precondition(client: DfsClient) -> None:
     client.put(b"5", "/conditions/full/file", parents=True)
     client.rename("/conditions/full", "/conditions/empty", overwrite=True)
     assert [path for path, _ in client.walk("/conditions")] == ["/conditions/empty", "/conditions/empty/file"]
-
-
-def test_unfinished_upgrade_reports_unsupported_operations(unupgraded: DfsClient) -> None:
-    version = unupgraded.put(b"1", "/early").version
-    with pytest.raises(Unsupported, match="feature level is too low"):
-        unupgraded.delete("/early", version=version)
-    assert unupgraded.exists("/early")
-    with pytest.raises(Unsupported, match="finish the upgrade"), unupgraded.transaction() as transaction:
-        transaction.put(b"1", "/together")
-    assert not unupgraded.exists("/together")

@@ -13,11 +13,9 @@ from click.testing import CliRunner, Result
 from dfs.cli.context import Cli
 from dfs.cli.group import cli
 from dfs.client import DfsClient
-from dfs.client.legacy import compaction, merging
 from dfs.errors import (
     AlreadyExists,
     Conflict,
-    ConnectionFailed,
     HasSnapshots,
     InvalidArgument,
     IsADirectory,
@@ -26,7 +24,6 @@ from dfs.errors import (
 )
 from dfs.net.parts import FileStatus
 from dfs.rules.checksum import BLOCK_SIZE
-from dfs.rules.feature_level import LEVEL
 from tests.support.in_process.cluster import MemoryCluster
 
 pytestmark = pytest.mark.long
@@ -106,88 +103,6 @@ def test_overwrite_of_a_stale_version_changes_nothing(client: DfsClient) -> None
     with pytest.raises(IsADirectory):
         client.write_at("/range", 0, b"x")
     assert fetched(client, "/range/v") == b"First"
-
-
-@pytest.fixture
-def inline_merge(client: DfsClient, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make the client merge after each write, as in a cluster that is not upgraded."""
-    monkeypatch.setattr("dfs.client.core.LEVEL_EXTENT_PAGES", LEVEL + 1)
-    monkeypatch.setattr(client._core.transfers.merge, "_skips", 0)
-    for name in ("MERGE_AT_COUNT", "MERGE_COUNT_MIN", "SEARCH_INTERVAL"):
-        monkeypatch.setattr(merging, name, 1)
-
-
-@pytest.mark.usefixtures("inline_merge")
-def test_fragmented_file_is_compacted_automatically(client: DfsClient, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(merging, "MERGE_AT_COUNT", 8)
-    expected = bytearray(content(4000))
-    put(client, "/range/many", bytes(expected))
-    counts = []
-    for number in range(12):
-        expected[number * 300 : number * 300 + 10] = b"0123456789"
-        counts.append(client.write_at("/range/many", number * 300, b"0123456789").extent_count)
-    assert max(counts) <= 9
-    assert counts.count(1) >= 2
-    assert fetched(client, "/range/many") == expected
-    counts = [client.append(io.BytesIO(b"."), "/range/many").extent_count for _ in range(10)]
-    assert max(counts) <= 8
-    assert fetched(client, "/range/many") == expected + b"." * 10
-
-
-@pytest.mark.usefixtures("inline_merge")
-def test_append_succeeds_when_the_following_compaction_fails(
-    client: DfsClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Reporting a failure would make the caller append the data twice."""
-
-    def fail(*_: object) -> None:
-        raise ConnectionFailed("no chunk server answers")
-
-    monkeypatch.setattr(client._core.transfers.merge, "merge", fail)
-    put(client, "/range/sure", b"one")
-    assert client.append(b"two", "/range/sure").size == 6
-    with client.open("/range/sure", "ab") as file:
-        file.write(b"three")
-    assert client.write_at("/range/sure", 0, b"O").size == 11
-    assert fetched(client, "/range/sure") == b"Onetwothree"
-
-
-@pytest.mark.usefixtures("inline_merge")
-def test_status_after_compaction_excludes_concurrent_changes(
-    cluster: MemoryCluster, client: DfsClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Otherwise, a caller that relies on the returned version could overwrite data that it never saw."""
-    put(client, "/range/told", b"one")
-    merge = client._core.transfers.merge.merge
-
-    def change_then_merge(*arguments: Any) -> FileStatus:
-        with cluster.client() as other:
-            other.truncate("/range/told", 11)
-        return merge(*arguments)
-
-    monkeypatch.setattr(client._core.transfers.merge, "merge", change_then_merge)
-    status = client.append(b"two", "/range/told")
-    assert status.size == 6
-    with pytest.raises(Conflict, match="changed"):
-        client.write_at("/range/told", 6, b"mine", version=status.version)
-
-
-@pytest.mark.guarantee("An in-place overwrite is atomic")
-def test_compaction_yields_to_a_concurrent_write(client: DfsClient, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dfs.client.filesystem.LEVEL_COMPACTION", LEVEL + 1)  # as in a cluster that is not upgraded
-    put(client, "/range/race", b"one")
-    for word in (b"two", b"three"):
-        client.append(io.BytesIO(word), "/range/race")
-    plan = compaction.plan_merges
-
-    def plan_then_change(*arguments: object) -> list[compaction.Merge]:
-        client.write_at("/range/race", 0, b"ONE")
-        return plan(*arguments)  # type: ignore[arg-type]
-
-    monkeypatch.setattr(compaction, "plan_merges", plan_then_change)
-    with pytest.raises(Conflict, match="its extents were merged"):
-        client.compact("/range/race")
-    assert fetched(client, "/range/race") == b"ONEtwothree"
 
 
 def test_truncate_and_concat_copy_no_data(client: DfsClient) -> None:
@@ -347,36 +262,6 @@ def test_large_file_over_quota_is_refused_before_the_upload(client: DfsClient, t
         client.append(source, "/small/large", progress=travelled.append)
     client.write_at("/small/large", 0, source)
     assert travelled == []
-
-
-@pytest.mark.guarantee("An in-place overwrite is atomic")
-def test_interrupted_compaction_preserves_content(
-    client: DfsClient, cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    expected = bytearray(content(4 * CHUNK))
-    put(client, "/interrupted", bytes(expected))
-    for number in range(40):
-        expected[number * 20_000 : number * 20_000 + 7_000] = content(7_000, number)
-        client.write_at("/interrupted", number * 20_000, bytes(expected[number * 20_000 : number * 20_000 + 7_000]))
-    monkeypatch.setattr("dfs.client.filesystem.LEVEL_COMPACTION", LEVEL + 1)  # as in a cluster that is not upgraded
-    commit = client._calls.call
-    for allowed in (0, 1, 1):  # commits to allow; the next chunk is stored but never committed
-        left = [allowed]
-
-        def call(*arguments: Any, left: list[int] = left) -> Any:
-            if not left[0]:
-                raise KeyboardInterrupt
-            left[0] -= 1
-            return commit(*arguments)
-
-        monkeypatch.setattr(client._calls, "call", call)
-        with pytest.raises(KeyboardInterrupt):
-            client.compact("/interrupted")
-        assert fetched(client, "/interrupted") == expected
-    monkeypatch.undo()
-    assert client.compact("/interrupted").extent_count < 10
-    assert fetched(client, "/interrupted") == expected
-    cluster.masters[0].state.check_invariants()
 
 
 # --- the command line

@@ -29,7 +29,7 @@ CONTINUED = [
     (m.MeasureSnapshots(), m.MeasureSnapshotsReply(SPACE, True), AFTER_SNAPSHOT),
     (m.ListTrash(), m.ListTrashReply((Entry(trash_id=3), Entry(trash_id=4)), True), {"after": 4}),
     (m.ListTrash(), m.ListTrashReply((Entry(trash_id=3),), True, after=8), {"after": 8}),
-    (m.Locate("/", 5), m.LocateReply(None, 0, PATHS, (), True), {"first_extent": 7}),
+    (m.Locate("/", offset=6), m.LocateReply(None, 5, (Entry(length=2),) * 2, (), True), {"offset": 9}),
     # These pages are empty, but have a cursor.
     (m.ListTrash(containing="/f"), m.ListTrashReply((), True, after=8), {"after": 8}),
     (m.ListObjects("/", 0, start="a"), m.ListObjectsReply((), (), ""), {"start": ""}),

@@ -1,31 +1,41 @@
 """Tests of tree comparison, including rename detection."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from random import Random
 
 import pytest
 
-from dfs.client.api.snapshots import Change, ChangeKind, Listing, compare_trees
+from dfs.client.api.snapshots import Change, ChangeKind, _changes
+from dfs.net.messages import DiffEntry, Difference, DirectoryPair
 from dfs.net.parts import FileStatus, Kind
 
 Tree = dict[str, tuple[int, int]]  # relative path -> (inode, version); version 0 is a directory
 
 
-def listing(tree: Tree) -> Listing:
-    def entries(directory: str) -> Iterator[FileStatus]:
-        for path, (inode, version) in sorted(tree.items()):
-            parent, _, name = path.rpartition("/")
-            if parent == directory:
-                kind = Kind.FILE if version else Kind.DIRECTORY
-                yield FileStatus(name, kind, 0, 0, 0, inode, version, 1 if version else 0, 0)
-
+def listing(tree: Tree, directory: str | None) -> dict[str, DiffEntry]:
+    entries = {}
+    for path, (inode, version) in tree.items():
+        parent, _, name = path.rpartition("/")
+        if parent == directory:
+            kind = Kind.FILE if version else Kind.DIRECTORY
+            entries[name] = DiffEntry(FileStatus(name, kind, 0, 0, 0, inode, version, 1 if version else 0, 0), version)
     return entries
+
+
+def compare_trees(old: Tree, new: Tree) -> list[Change]:
+    def differ(pairs: Sequence[DirectoryPair]) -> Iterator[Difference]:
+        for index, (old_path, new_path) in enumerate(pairs):
+            before, after = listing(old, old_path), listing(new, new_path)
+            for name in sorted(before | after):
+                yield Difference(index, name, before.get(name), after.get(name))
+
+    return _changes(differ)
 
 
 def changes(old: Tree, new: Tree) -> list[str]:
     return [
         f"{change.kind.value} {change.source + ' -> ' if change.source else ''}{change.path}"
-        for change in compare_trees(listing(old), listing(new))
+        for change in compare_trees(old, new)
     ]
 
 
@@ -70,7 +80,7 @@ def test_applying_the_changes_to_the_old_names_gives_the_new_ones(seed: int) -> 
     old = _grown({}, rng, 1, 8)
     new = _grown({path: item for path, item in old.items() if rng.random() < 0.9 or not item[1]}, rng, 100, 4)
     files = {path for path, (_, version) in old.items() if version}
-    for change in compare_trees(listing(old), listing(new)):
+    for change in compare_trees(old, new):
         files = _applied(change, files, new)
     assert files == {path for path, (_, version) in new.items() if version}
 

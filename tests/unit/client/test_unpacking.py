@@ -8,7 +8,6 @@ from typing import cast
 import pytest
 
 from dfs.client.batch_reads import ManyReader
-from dfs.client.legacy.repacking import WASTE_MIN, Usage, count_usage, plan_repack
 from dfs.client.read.chunks import ReplicaReader
 from dfs.client.unpacking import GAP_MAX, RUN_SIZE_MAX, UnpackItem, UnresponsiveServers, is_packable, plan_runs
 from dfs.errors import ConnectionFailed
@@ -102,30 +101,3 @@ def test_batch_skips_unresponsive_but_not_restarting_servers(
     fail_after(5.0)
     with pytest.raises(ConnectionFailed, match="was skipped"):
         silent.check("/another", holders)
-
-
-def test_chunks_that_are_less_than_half_alive_are_moved() -> None:
-    handles = [ChunkHandle(bytes([n]) * 16) for n in range(6)]
-    usage = {
-        handles[0]: Usage(MIB, MIB),
-        handles[1]: Usage(MIB, MIB // 2),
-        handles[2]: Usage(MIB, MIB // 2 - 1),
-        handles[3]: Usage(MIB, 1, is_pinned=True),
-        handles[4]: Usage(WASTE_MIN, 1),
-        handles[5]: Usage(MIB, 3 * MIB),
-    }
-    assert plan_repack(usage) == {handles[2]}
-
-
-def test_usage_is_added_up_over_pages_and_files_that_stay_pin_their_chunk() -> None:
-    first, second = (LocatedChunk(ChunkHandle(bytes([n]) * 16), 5 * MIB, 0, b"", ()) for n in (1, 2))
-    files = (item("a", NewExtent(0, 0, 100)).file, item("b", NewExtent(1, 0, 7)).file)
-    large = item("large", NewExtent(0, 0, 2 * MIB)).file
-    pages = [
-        LocateManyReply(files, (first, second), (), has_more=True),
-        LocateManyReply((large,), (second,), (), has_more=False),
-    ]
-    assert count_usage(pages) == {
-        first.handle: Usage(5 * MIB, 100, is_pinned=False),
-        second.handle: Usage(5 * MIB, 7 + 2 * MIB, is_pinned=True),
-    }

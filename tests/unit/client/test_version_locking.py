@@ -7,7 +7,6 @@ import pytest
 from dfs.client import DefaultRetention, DfsClient, LockMode, VersioningState, VersionLock
 from dfs.client.rpc.connections import ClusterAccess
 from dfs.client.versioning import locks
-from dfs.master.state.levels import LEVEL_VERSIONS
 from dfs.net.messages import DAY_MS
 from dfs.net.stamps import stamp_of
 from dfs.rules.feature_level import LEVEL
@@ -19,8 +18,8 @@ SET_DEFAULT = "versions", "set", "/b", "--lock", "governance", "--retain", "100d
 
 
 @pytest.fixture
-def client(tmp_path, request):
-    with cluster_at_level(tmp_path, getattr(request, "param", LEVEL)) as cluster, cluster.client() as made:
+def client(tmp_path):
+    with cluster_at_level(tmp_path, LEVEL) as cluster, cluster.client() as made:
         for name in "config", "data/pack", "data/.pack.dfs-part", ".s3-uploads/u/00001":
             made.put(b"x", f"/b/{name}", parents=True)
         made.make_directory("/b/empty")
@@ -43,7 +42,6 @@ def retention(client, name):
     return lock.mode, max(0, round((lock.until_ms - SYSTEM_CLOCK.wall_ms()) / DAY_MS))
 
 
-@pytest.mark.parametrize("client", [LEVEL_VERSIONS, LEVEL], indirect=True)
 def test_a_backup_key_locks_the_reported_files(client, dfs, monkeypatch):
     monkeypatch.setattr(locks, "PAGE_SIZE", 2)
     put_locked(client, "ending", GOVERNANCE, 24)

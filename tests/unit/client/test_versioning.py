@@ -16,8 +16,7 @@ from dfs.errors import DeadlineExceeded, NotFound, QuotaExceeded
 from dfs.fsspec import DfsFileSystem
 from dfs.net import messages as m
 from tests.support.in_process.cluster import MemoryCluster
-from tests.support.in_process.commands import Dfs, cluster_at_level
-from tests.support.tiers import sampled
+from tests.support.in_process.commands import Dfs
 
 _numbers = itertools.count()
 
@@ -229,24 +228,6 @@ def test_the_history_in_a_snapshot_can_be_restored(admin, client, dfs, root):
     dfs("versions", "restore", saved, oldest, "--to", f"{root}/g")
     client.versioning.restore_at(f"{root}/.snapshot/s", at_ms, target=f"{root}/d")
     assert tree(client, root) == {"d": None, "d/f": b"1", "f": b"2", "g": b"1"}
-
-
-@pytest.mark.parametrize("level", sampled([2, 5], [5]))
-def test_the_trash_and_snapshots_are_restored_before_the_upgrade(tmp_path, level):
-    with cluster_at_level(tmp_path, level) as cluster, cluster.client() as client:
-        dfs = Dfs(client)
-        put(client, "/d/f", b"1")
-        client.snapshots.create("/d", "s")
-        at_ms = now(client, "/d")
-        put(client, "/d/f", b"2")
-        client.delete("/d/f")
-        assert "finish-upgrade" in dfs.error("versions", "set", "/d")
-        assert [it["id"] for it in listed(dfs, "/d/f")][1:] == ["/d@s"]
-        dfs("versions", "restore", "/d/f")
-        dfs("versions", "restore", "/d/f", "s", "--to", "/d/g")
-        assert b"snapshot s" in dfs("versions", "restore", "/d/f", f"--at=@{at_ms / 1000}", "--to", "/d/h")
-        assert tree(client, "/d") == {"f": b"2", "g": b"1", "h": b"1"}
-        assert b"removed 0" in dfs("versions", "rm", "/d")
 
 
 # --- restoring a tree

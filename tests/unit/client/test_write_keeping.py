@@ -71,7 +71,7 @@ def test_failed_upload_is_abandoned_once_even_without_reply() -> None:
 
 
 @pytest.mark.parametrize(
-    ("length", "keep_within_s"), [(KEPT_SIZE - 1, 1000), (KEPT_SIZE, 0)], ids=["small", "old masters"]
+    ("length", "keep_within_s"), [(KEPT_SIZE - 1, 1000), (KEPT_SIZE, 0)], ids=["small", "never abandoned"]
 )
 def test_other_uploads_send_no_keepalives(length: int, keep_within_s: float) -> None:
     masters, before = RecordingMasters(keep_within_s), threading.active_count()

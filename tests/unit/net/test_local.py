@@ -81,7 +81,6 @@ def test_a_stream_holds_one_descriptor_at_most(unwanted: Path) -> None:
 def test_retired_request_is_unsupported_and_the_connection_stays_open(
     server: LoopbackChunkServer, unwanted: Path, number: int
 ) -> None:
-    """A client of an earlier release then falls back to TCP."""
     fd = os.open(unwanted, os.O_RDONLY)
     with LocalChannel.enter(server.store.server_id, KEY, soon()) as channel:
         for _ in range(2):
