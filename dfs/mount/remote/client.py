@@ -4,8 +4,6 @@ import contextlib
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple, Self
 
-from msgspec.structs import replace
-
 from dfs import errors
 from dfs.client import ClusterAccess
 from dfs.client.api.keys import Keys
@@ -79,12 +77,9 @@ class _RecordedLocation:
         self._reply = reply
 
     def call[T: m.Message](self, message: m.Message, reply: type[T], _deadline: Deadline) -> T:
-        known = self._reply
-        if not isinstance(message, m.Locate) or 0 < len(known.extents) <= message.first_extent:
-            raise errors.Conflict(f"{known.status.path!r} was deleted")
-        passed, left = known.extents[: message.first_extent], known.extents[message.first_extent :]
-        offset = known.first_offset + sum(extent.length for extent in passed)
-        return expect(replace(known, first_offset=offset, extents=left), reply)
+        if not isinstance(message, m.Locate):
+            raise errors.Conflict(f"{self._reply.status.path!r} was deleted")
+        return expect(self._reply, reply)
 
     call_any = call
 

@@ -391,8 +391,7 @@ class Committer:
             return self._core.upload.commit(message, message.chunks, m.StatReply).status
 
         status, is_alone, *_ = self._commit(target, done.status, commit, tries)
-        merged = self._core.merged(target.path, status)
-        return Committed(merged, is_alone and done.is_alone and merged is status)
+        return Committed(status, is_alone and done.is_alone)
 
     def _truncate(self, target: _Target, base: FileStatus, size: int, tries: int = CONFLICTS_MAX) -> FileStatus:
         def commit(base: FileStatus, accepts_later: bool) -> FileStatus:
@@ -485,7 +484,7 @@ class Committer:
         is_small = len(data) <= self._write_back.file_size_max
         if is_small and isinstance(reply := self._write_back.defer(commit, data), m.StatReply):
             return reply.status
-        return self._core.merged(path, self._core.upload.store(opened(data), commit, 0))
+        return self._core.upload.store(opened(data), commit, 0)
 
     def _store(
         self, target: _Target, parts: Iterable[Part], base: FileStatus
