@@ -7,8 +7,10 @@ from dfs.master.access.control import AccessControl
 from dfs.master.conversion import Conversion
 from dfs.master.dispatcher import Dispatcher
 from dfs.master.files.ctime_replies import serve_with_ctimes
+from dfs.master.finishing import finished_by
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
+from dfs.master.state.queries.unfinished import naming_unfinished
 from dfs.net import messages as m
 from dfs.net.aio.server import AioServer, DirectFuture, FastPath, RequestContext
 from dfs.net.security.auth import ClusterKey
@@ -73,6 +75,12 @@ class MasterService:
         return self._admit(message, context)
 
     def _admit(self, message: m.Message, context: RequestContext) -> Awaitable[m.Message]:
-        if context.caller.key_id or self._state.parts.keys or type(message) is m.CreateKey:
+        if context.caller.key_id:
             return self._access_control.handle(message, context)
-        return self._dispatcher.dispatch(message, context)
+        if self._state.parts.keys or type(message) is m.CreateKey:
+            answer = self._access_control.handle(message, context)
+        else:
+            answer = self._dispatcher.dispatch(message, context)
+        if self._state.parts.quotas and isinstance(message, m.Mutation | m.CheckPut):
+            return finished_by(answer, lambda reply: naming_unfinished(self._state.parts, reply))
+        return answer
