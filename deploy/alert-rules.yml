@@ -244,7 +244,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ or $labels.dfs_cluster $labels.job }}: Only {{ $value | humanizePercentage }} of the capacity is free"
-          action: "Check dfs df; empty the trash with dfs expunge, remove snapshots (dfs snapshot du), or add disks, before repair runs out of space"
+          action: "Check dfs df; empty the trash with dfs trash empty, remove snapshots (dfs snapshot du), or add disks, before repair runs out of space"
       - alert: DfsHeartbeatStuck
         expr: dfs_chunk_heartbeat_age_seconds > 30
         for: 1m

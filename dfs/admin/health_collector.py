@@ -25,7 +25,6 @@ from dfs.net.messages import GetClusterStatusReply, TransportStatus
 from dfs.net.parts import MasterStatus
 from dfs.net.probes import PROBE_TIMEOUT_S, NodeAnswer
 from dfs.rules.addresses import host_of, is_loopback
-from dfs.rules.feature_level import LEVEL_MIRRORS, LEVEL_TLS, LEVEL_VERSIONS
 from dfs.rules.formatting import count_text, names_text
 from dfs.runtime.clock import SYSTEM_CLOCK, Deadline
 
@@ -117,10 +116,10 @@ def _ask_leader(client: DfsClient, seen: Observation, extras: Extra) -> Observat
             with contextlib.suppress(AccessDenied, NotFound):  # a key needs the list right, and its directory
                 seen = replace(seen, schedules=[*client.snapshots.schedules(client.access.root)])
         if Extra.MIRRORS in extras and not client.access.uses_key:
-            seen = replace(seen, mirrors=[*client.snapshots.mirrors()] if cluster.level >= LEVEL_MIRRORS else [])
-        if Extra.VERSIONING in extras and cluster.level >= LEVEL_VERSIONS and cluster.space.directory_count:
+            seen = replace(seen, mirrors=[*client.snapshots.mirrors()])
+        if Extra.VERSIONING in extras and cluster.space.directory_count:
             seen = replace(seen, versioned=[*client.versioning.list(client.access.root)])
-        if Extra.LOCKS in extras and cluster.level >= LEVEL_VERSIONS and not client.access.uses_key:
+        if Extra.LOCKS in extras and not client.access.uses_key:
             seen = replace(seen, lock_coverage=survey_locks(client, seen.versioned, seen.now_ms))
             with contextlib.suppress(DfsError):  # empty masters may refuse to list
                 seen = replace(seen, keys=client.keys.list())
@@ -195,21 +194,19 @@ def ask_encryption(
 ) -> Encryption:
     """Ask all nodes whether they accept plaintext, except unusable chunk servers and the addresses in `down`."""
     nodes = node_addresses(client, config, cluster)
-    if cluster.level < LEVEL_TLS:
-        return Encryption(tuple(nodes), (), len(nodes), False)
     skipped = {*down, *(it.info.address for it in cluster.servers if it.probe_failure or not is_running(it))}
     asked = {name: address for name, address in nodes.items() if address not in skipped}
     replies = client.inspection.transport(asked, TRANSPORT_TIMEOUT_S)
     known = {name: reply.accepts_plaintext for name, reply in replies.items() if isinstance(reply, TransportStatus)}
     unknown = tuple(name for name in nodes if name not in known)
-    return Encryption(tuple(name for name in known if known[name]), unknown, len(nodes), True)
+    return Encryption(tuple(name for name in known if known[name]), unknown, len(nodes))
 
 
 def check_keys_are_usable(client: DfsClient, config: ClusterConfig | None) -> None:
     """Raise `Conflict` if a node would refuse access keys because it accepts plaintext from the network."""
     cluster = client.cluster_status()
     exposed = {name for name, at in node_addresses(client, config, cluster).items() if not is_loopback(host_of(at))}
-    if not exposed or cluster.level < LEVEL_TLS:  # below that level, the masters refuse to create a key
+    if not exposed:
         return
     if refusing := exposed.intersection(ask_encryption(client, config, cluster).plaintext_nodes):
         raise Conflict(

@@ -8,7 +8,7 @@ import os
 import re
 import sys
 import traceback
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, Final, NoReturn
 lazy from difflib import get_close_matches
@@ -32,7 +32,6 @@ lazy from dfs.cli.manual.topics import all_topics
 
 SIMILARITY_MIN: Final = 0.6  # minimum similarity (1.0 = identical) for suggesting a command
 SECTIONS_KEY: Final = "dfs.sections"  # in `Context.meta`: replaces the sections of the command list
-NO_ALIASES: Final[Mapping[str, str]] = {}
 _COUNT: Final = re.compile(r"-\d+")
 _COUNTS: Final = (["-n"], ["--lines"], ["-c"], ["--bytes"])  # a `-5` after one of these is its value
 _OPTIONS_WITH_VALUE: Final = ("--config", "--key-file", "--timeout")
@@ -175,13 +174,12 @@ def command(name: str, *, cls: type[Command] = Command, **attributes: Any) -> Ca
 class SubcommandGroup(Command, click.Group):
     """A command with subcommands, such as `dfs trash ls`.
 
-    Without a subcommand, it runs `default` or shows its help. `aliases` are alternative names that the help omits.
+    Without a subcommand, it runs `default` or shows its help.
     """
 
-    def __init__(self, *args: Any, default: str = "", aliases: Mapping[str, str] = NO_ALIASES, **kwargs: Any) -> None:
+    def __init__(self, *args: Any, default: str = "", **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self._default = default
-        self._aliases = aliases
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Insert the default subcommand or --help if no subcommand is given, except during shell completion."""
@@ -205,9 +203,6 @@ class SubcommandGroup(Command, click.Group):
             elif name != "--debug":
                 return False
         return False
-
-    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        return super().get_command(ctx, self._aliases.get(cmd_name, cmd_name))
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]

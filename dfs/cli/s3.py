@@ -101,7 +101,6 @@ def s3_command(
     directory = client.realpath(cli.resolve(root))
     if client.stat(directory).kind is not Kind.DIRECTORY:
         raise NotADirectory(f"{root!r} is a file; --root must be a directory")
-    client.objects(directory)  # fails if the cluster's feature level is too low
     options = listen.server_options("s3", workers or min(WORKERS_DEFAULT_MAX, os.cpu_count() or 1))
     if choices:
         check_keys_are_usable(client, cli.client_config())

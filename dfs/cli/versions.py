@@ -8,7 +8,7 @@ from dfs import paths
 from dfs.cli import output
 from dfs.client.calls.undelete import entries_below
 from dfs.client.versioning.lookup import is_same_file, resolved
-from dfs.errors import AccessDenied, DfsError, InvalidName, LinkLoop, NotADirectory, NotFound, Unsupported
+from dfs.errors import AccessDenied, DfsError, InvalidName, LinkLoop, NotADirectory, NotFound
 from dfs.net.parts import Kind
 from dfs.rules.formatting import shell_quote
 lazy from dfs.client import DfsClient
@@ -97,7 +97,7 @@ def deleted_below_text(client: DfsClient, path: str) -> str:
 
 def count_newer_entries(client: DfsClient, path: str) -> int:
     """Return the number of trash entries that were deleted below a directory after its own entry, if it has one."""
-    with suppress(AccessDenied, Unsupported):  # a key without the list right, or masters of an earlier release
+    with suppress(AccessDenied):  # a key without the list right
         trashed = (version.trash_entry for version in client.versions(path))
         if any(entry and entry.path == path and entry.kind is Kind.DIRECTORY for entry in trashed):
             return len(entries_below(path, client.list_trash()))

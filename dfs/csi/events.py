@@ -12,11 +12,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from dfs.csi import publications
 from dfs.csi.kubernetes_api import KubernetesApi
-from dfs.csi.state import NodeState, name_for
+from dfs.csi.state import NodeState
 from dfs.errors import AlreadyExists, DfsError, NotFound
-from dfs.mount import device
 from dfs.mount.handover.saved import REPORT
 from dfs.runtime.log import get_logger
 from dfs.system import presence
@@ -100,24 +98,13 @@ def start(state: NodeState, driver_name: str, node_name: str) -> None:
     """Post events from a thread that ends with the process. Do nothing outside Kubernetes."""
     if (api := KubernetesApi.of_pod()) is not None:
         events = Events(state, api, driver_name, node_name)
-        threading.Thread(target=_run, args=(state, events), name="dfs events", daemon=True).start()
+        threading.Thread(target=_run, args=(events,), name="dfs events", daemon=True).start()
 
 
-def _run(state: NodeState, events: Events) -> None:
-    _record_published_volumes(state)
+def _run(events: Events) -> None:
     while True:
         try:
             events.run_once()
         except Exception:
             log.exception("csi_events_failed")
         time.sleep(SCAN_EVERY_S)
-
-
-def _record_published_volumes(state: NodeState) -> None:
-    """Record the volumes that an earlier release has published. Their targets are bind mounts of the staging path."""
-    mounts, names = device.mounts(), set(state.names())
-    staged = {one.number: name for one in mounts if (name := name_for(one.mount_point)) in names}
-    for mount in mounts:
-        if mount.number in staged:
-            with suppress(OSError):  # the volume has just been unstaged
-                publications.record(state, staged[mount.number], mount.mount_point)

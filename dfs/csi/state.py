@@ -11,7 +11,7 @@ The mount service writes those files, and the node plugin these:
     volumes/NAME/persistent-volume  the name of the PersistentVolume that was published last
     volumes/NAME/posted-ID          see dfs.csi.events
 
-A new mount service takes over from an older release, so these names and fields only grow.
+A new mount service takes over from the previous release, so these names and fields only grow.
 """
 
 import fcntl

@@ -113,7 +113,7 @@ def encryption_json(encryption: Encryption | None) -> Json | None:
 def backup_json(status: BackupStatus) -> Json:
     newest = status.newest
     return {
-        "state": status.state or "unsupported",
+        "state": status.state,
         "newest": None if newest is None else backup_file_json(newest, list(status.servers)),
         "age_s": None if newest is None else round(status.age_s, 3),
         **fields(status, "interval_s pinned_size"),
@@ -131,7 +131,7 @@ def backup_file_json(backup: BackupFile, servers: list[str]) -> Json:
 
 
 def _compaction_json(status: CompactionStatus) -> Json | None:
-    """Return None below feature level 3."""
+    """Return None for an access key."""
     if not status.state:
         return None
     progress = fields(status, "state left_size copied_size copied_count extent_count")

@@ -9,7 +9,6 @@ from dfs.net import messages as m
 from dfs.net.lock_coverage import LockCoverage
 from dfs.net.parts import MasterStatus, ServerStatus
 from dfs.net.probes import NodeAnswer
-from dfs.rules.feature_level import LEVEL_TLS
 from dfs.rules.formatting import names_text
 
 
@@ -29,17 +28,14 @@ class UnresponsiveMaster:
 
 @dataclass(frozen=True, slots=True)
 class Encryption:
-    """The nodes that accept plaintext, and those that did not answer. All accept it until `is_upgraded`."""
+    """The nodes that accept plaintext, and those that did not answer."""
 
     plaintext_nodes: tuple[str, ...]
     unknown_nodes: tuple[str, ...]
     node_count: int
-    is_upgraded: bool
 
     @property
     def text(self) -> str:
-        if not self.is_upgraded:
-            return f"all nodes accept plaintext below feature level {LEVEL_TLS}"
         unknown = f"; unknown for {names_text(self.unknown_nodes)}" if self.unknown_nodes else ""
         if len(self.plaintext_nodes) == self.node_count:
             return "all nodes accept plaintext (encrypt = no)"

@@ -12,7 +12,6 @@ from dfs.health.observation import Observation
 from dfs.net.messages import GetClusterStatusReply
 from dfs.net.parts import ProtectionStatus
 from dfs.rules.addresses import RACK_UNSET, host_of
-from dfs.rules.feature_level import LEVEL_MACHINES
 from dfs.rules.formatting import count_text, names_text
 from dfs.rules.protection import DOMAINS_PROMISED, Layout, Location, machines_of, quorum_losses
 
@@ -34,15 +33,11 @@ class MetadataLosses(NamedTuple):
 
 
 class Survival(NamedTuple):
-    """`machine_losses` covers the chunks and the metadata. It and `master_losses` are None if they are unknown.
-
-    `text` is for pipes and JSON, where scripts match it. `sentences` says the same on a terminal.
-    """
+    """`machine_losses` covers the chunks and the metadata. It and `master_losses` are None if they are unknown."""
 
     text: str = ""  # "" if some data is unreadable
     master_losses: int | None = None
     machine_losses: int | None = None
-    sentences: str = ""
 
 
 def reported_layout(status: GetClusterStatusReply) -> Layout:
@@ -82,21 +77,17 @@ def survival(seen: Observation) -> Survival:
     subject = "data with redundancy" if has_singles else "all data"
     survived, fatal = _losses(chunks, metadata)
     if chunks.server_losses == 0:
-        text, sentences = f"{subject} survives no further loss", "The loss of one more chunk server can destroy data."
+        text = "The loss of one more chunk server can destroy data."
     elif chunks.server_losses is not None:
-        text, sentences = _summary(subject, survived, fatal), _sentences(subject, survived, fatal)
+        text = _sentences(subject, survived, fatal)
     elif metadata is None:
-        text = sentences = ""
+        text = ""
     else:
-        text = ("each chunk has one copy; " if has_singles else "") + _summary("the metadata", survived, fatal)
-        sentences = ("Each chunk has one copy. " if has_singles else "") + _sentences("the metadata", survived, fatal)
-    if cluster.level < LEVEL_MACHINES and held and text:  # the masters know neither kernels nor disks yet
-        doubt = "servers that share a machine may go unnoticed until the upgrade is finished"
-        text, sentences, machines = f"{text} ({doubt})", f"{sentences} {doubt.capitalize()}.", None
-    elif machines and text and (masked := _masked_nodes(seen)):
-        doubt = f"the containers of {names_text(masked)} share a machine with others"
-        text, sentences, machines = f"{text} (unless {doubt})", f"{sentences} That does not hold if {doubt}.", None
-    return Survival(text, metadata and metadata.masters, machines, sentences)
+        text = ("Each chunk has one copy. " if has_singles else "") + _sentences("the metadata", survived, fatal)
+    if machines and text and (masked := _masked_nodes(seen)):
+        text += f" That does not hold if the containers of {names_text(masked)} share a machine with others."
+        machines = None
+    return Survival(text, metadata and metadata.masters, machines)
 
 
 def _masked_nodes(seen: Observation) -> list[str]:
@@ -135,12 +126,6 @@ def _losses(chunks: ProtectionStatus, metadata: MetadataLosses | None) -> tuple[
     else:
         survived += ["1 rack"] if metadata.racks else ["1 machine", "1 rack without masters"]
     return survived, fatal
-
-
-def _summary(subject: str, survived: Sequence[str], fatal: Sequence[str]) -> str:
-    if not survived:
-        return f"{subject} does not survive the loss of {_either(fatal)}"
-    return f"{subject} survives the loss of {_either(survived)}" + (f", but not of {_either(fatal)}" if fatal else "")
 
 
 def _sentences(subject: str, survived: Sequence[str], fatal: Sequence[str]) -> str:

@@ -11,7 +11,7 @@ from dfs.http.limits import Limits
 from dfs.http.messages import Application, AsyncApplication, Request, Response, ShareFull
 from dfs.http.protocol import RECEPTION, PeerState
 from dfs.http.proxies import Network, client_address
-from dfs.http.sender import SEND_SIZE, Send, Sender  # noqa: F401 (earlier manuals name SEND_SIZE in this module)
+from dfs.http.sender import Send, Sender
 
 
 class Bridge:

@@ -20,7 +20,6 @@ from dfs.mirror.verification import known_damage
 from dfs.mirror.versions import VersionSharing
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind
-from dfs.rules.feature_level import LEVEL_VERSIONED_LINKS
 from dfs.rules.formatting import shell_quote
 
 SAVED_MAX = 100  # of each kind of snapshot that never expires, because a cluster's snapshots are limited
@@ -65,9 +64,7 @@ class Attempt:
             transfer.apply([*removals, plan.put_directory("", root)])
         if not self.has_snapshots():
             raise Conflict("a snapshot was removed during the pull")
-        # The source cannot deduct a history from the totals of a snapshot if its directory has moved since.
-        is_whole = not omitted and (self.source.with_versions or not self.source.has_versions)
-        if is_whole and _totals(self.target.core.entry(self.target.path(m.PULL_PROGRESS))) != _totals(root):
+        if not omitted and _totals(self.target.core.entry(self.target.path(m.PULL_PROGRESS))) != _totals(root):
             raise Conflict(f"the copy of {paths.shown(root.path)} has other totals than its original; report this bug")
         self.omissions.inherit(self.wanted.notes)
         may_be_equal = self.damaged is None and (bool(omitted) or self.history.is_suspect)
@@ -79,12 +76,10 @@ class Attempt:
 
     def _finish(self, serial: int) -> str:
         target, is_repair = self.target, self.damaged is not None
-        if target.takes_notes and not (is_repair or self.history.is_suspect):
+        if not (is_repair or self.history.is_suspect):
             self.has_damage = any(known_damage(target, target.path(m.PULL_PROGRESS), self.omissions))
         name = target.history().free_name(self.wanted.status.name)
-        notes = (
-            (self.omissions.count, self.omissions.recorded(), is_repair, self.has_damage) if target.takes_notes else ()
-        )
+        notes = self.omissions.count, self.omissions.recorded(), is_repair, self.has_damage
         target.core.change(lambda call: m.FinishPull(call, target.directory, serial, name, *notes), m.SnapshotReply)
         return name
 
@@ -123,15 +118,8 @@ class Attempt:
         directory, serial = target.directory, 0 if known is None else known.serial
 
         def begin(expected: str) -> int:
-            fields = (
-                directory,
-                serial,
-                expected,
-                origin,
-                self.position if target.takes_notes else None,
-                target.has_versions,
-            )
-            return target.core.change(lambda call: m.BeginPull(call, *fields), m.PullReply).serial
+            fields = directory, serial, expected, origin, self.position
+            return target.core.change(lambda call: m.BeginPull(call, *fields, with_versions=True), m.PullReply).serial
 
         unchanged = [
             "" if latest is None else latest.status.name,
@@ -149,7 +137,7 @@ class Attempt:
                 f"stop writing to it, and remove some: dfs snapshot ls {shell_quote(directory)}"
             )
         saved = target.client.snapshots.create(directory, self.history.free_name(name_for_now(m.LOCAL_CHANGES))).name
-        if self.damaged is not None and target.takes_notes and target.has_rewritten(unchanged[0], saved):
+        if self.damaged is not None and target.has_rewritten(unchanged[0], saved):
             target.client.snapshots.remove(directory, saved)
             raise OutdatedError  # a restore may have brought back damage
         if all(not name or target.differs(name, saved) for name in unchanged):
@@ -167,7 +155,7 @@ class Attempt:
             snapshot_path=self.source.path(name),
             base_path="" if self.base is None else self.source.path(self.base.source.status.name),
             drafts=Drafts(self.source, name, self.target),
-            matcher=Matcher(self.source, self.target, self.reader) if self.target.takes_notes else None,
+            matcher=Matcher(self.source, self.target, self.reader),
             batch_size=min(cluster.chunk_size, SLICES_PER_BATCH * self.reader.slice_size),
         )
         return Transfer(
@@ -203,7 +191,6 @@ class Attempt:
             staging=transfer.divider.drafts.directory,
             base_name=target_base,
             damaged=self.damaged or (),
-            stamps_names=self.target.core.has_feature_level(LEVEL_VERSIONED_LINKS),
         )
 
     def _counted(self, steps: Iterable[plan.Step]) -> Iterator[plan.Step]:

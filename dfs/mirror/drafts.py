@@ -32,7 +32,7 @@ class Drafts:
             original = source.status(snapshot, path) if path and name == str(draft.content_id) else None
             if original is not None and original.version == version and size < original.size:
                 self._sizes[name] = size
-            elif original is not None and target.takes_notes and size > longest.get(path, 0):
+            elif original is not None and size > longest.get(path, 0):
                 donor = m.Donor(f"{m.PULL_PROGRESS}/{self.directory}/{name}", draft.content_id)
                 self._earlier[path].append(Basis(donor, size))
             else:

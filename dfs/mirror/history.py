@@ -35,7 +35,7 @@ class Base(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class History:
-    """The snapshots of one directory at the cluster time `time_ms`. Masters of 0.4.0 report no `position`."""
+    """The snapshots of one directory at the cluster time `time_ms`."""
 
     snapshots: tuple[m.IdentifiedSnapshot, ...] = ()
     time_ms: int = 0

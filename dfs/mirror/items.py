@@ -68,13 +68,13 @@ def edit_item(edit: Edit, owner: str | None) -> Item:
 
 @dataclass(kw_only=True)
 class Divider:
-    """Divides files into changes with at most `batch_size` bytes of data. Without `matcher`, nothing is compared."""
+    """Divides files into changes with at most `batch_size` bytes of data."""
 
     source: Site
     snapshot_path: str
     base_path: str
     drafts: Drafts
-    matcher: Matcher | None
+    matcher: Matcher
     batch_size: int
 
     def items(self, write: Write) -> Iterator[Item]:
@@ -146,7 +146,7 @@ class Divider:
 
         ends = sorted({it.size for it in bases})
         for basis, own in groupby(chain.from_iterable(_cut(run, ends) for run in runs), key=basis_of):
-            if basis is None or self.matcher is None:
+            if basis is None:
                 yield from own
             else:
                 for span, is_equal in self.matcher.divide(path, status, (run.span for run in own), basis):

@@ -22,10 +22,9 @@ _REASONS_MAX: Final = 10  # the other entries record only their paths
 
 
 class Omissions:
-    """The errors by relative path. A directory stands for its contents. Unless `are_allowed`, each error is raised."""
+    """The errors by relative path. A directory stands for its contents."""
 
-    def __init__(self, *, are_allowed: bool) -> None:
-        self._are_allowed = are_allowed
+    def __init__(self) -> None:
         self.errors: dict[str, errors.DfsError] = {}
         self._unlisted_count = 0
 
@@ -43,7 +42,7 @@ class Omissions:
             return
         if (public := m.reported_path(path)) != path:
             error = type(error)(error.message.replace(repr(path)[1:-1], repr(public)[1:-1]), **error.details)
-        if not isinstance(error, ENTRY_ERRORS) or not (self._are_allowed and path):
+        if not isinstance(error, ENTRY_ERRORS) or not path:
             raise type(error)(f"cannot pull {shown(public or '.')}: {error.message}", **error.details)
         self.errors[path] = error
 

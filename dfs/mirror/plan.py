@@ -146,7 +146,6 @@ class Planner:
     renames: Mapping[str, Located] = field(default_factory=dict)
     damaged: Container[str] = ()  # paths whose present content must not be used
     lacking: Collection[str] = ()  # paths at which the target's base is no copy of the source's
-    stamps_names: bool = False  # the target can give each hard link its own stamps
     may_lack_links: bool = False  # set by `steps` if only a plan without a base can find all names of a file
     _linked: defaultdict[int, list[_Name]] = field(default_factory=lambda: defaultdict(list))  # by source inode
 
@@ -249,8 +248,8 @@ class Planner:
 
     def _is_current_inode(self, name: _Name) -> bool:
         """Whether a hard link is current, except for the stamps that a `LINK` can set."""
-        if not self.stamps_names or (present := self._intact(name)) is None:
-            return self._is_current(name)
+        if (present := self._intact(name)) is None:
+            return False
         return is_equal(_without_stamps(present), _without_stamps(name.wanted))
 
     def _link(self, names: Sequence[_Name], kept: set[int]) -> Iterator[Step]:
@@ -282,7 +281,7 @@ class Planner:
         for name in names:
             if name.path not in is_done or not self._is_current(name):
                 links = ((-status.inode, status.link_count), *name.present_links)  # negative for the source's files
-                stamps = NewAttributes(xattrs=_stamps(name.wanted)) if self.stamps_names else None
+                stamps = NewAttributes(xattrs=_stamps(name.wanted))
                 yield Edit(m.PulledChange(Action.LINK, name.path, done[0], stamps), links)
 
 

@@ -23,7 +23,6 @@ from dfs.mirror.verification import Verification
 from dfs.net import messages as m
 from dfs.net.parts import CallId, NewAttributes, SnapshotStatus
 from dfs.paths import AnyPath, shown
-from dfs.rules.feature_level import LEVEL_VERSIONS
 from dfs.rules.formatting import shell_quote
 from dfs.runtime.log import get_logger
 
@@ -76,7 +75,6 @@ class PullResult:
     differences: tuple[str, ...] = ()  # paths that failed verification; `snapshot` has new copies of them
     kept: tuple[str, ...] = ()  # new snapshots with a state that the source has lost
     newer: str = ""  # a pulled snapshot that is newer than `snapshot`, and that the source no longer has
-    notices_losses: bool = True  # False if a cluster's release or feature level is too old for `kept`
     omitted_versions: str = ""  # why the mirror lacks the old file versions of the source, or ""
 
 
@@ -125,14 +123,6 @@ def _concerns_snapshot(error: errors.DfsError) -> bool:
     return "handle" in error.details or not (isinstance(error, _GENERAL) or m.MODIFIED_LOCALLY in error.details)
 
 
-def _why_versions_are_omitted(source: Site, target: Site) -> str:
-    if source.versioned_above():
-        return "the source is a subdirectory of a versioned directory; mirror that directory to include them"
-    if not target.has_versions and source.versioned_below():
-        return f"the target cluster needs feature level {LEVEL_VERSIONS} for them"
-    return ""
-
-
 def _keep_request(directory: str, name: str, new_name: str, call: CallId) -> m.KeepPulled:
     return m.KeepPulled(call, directory, name, new_name)
 
@@ -169,15 +159,16 @@ class _Puller:
         self._settings = settings
         self._was_suspect = self._is_suspect = False  # the mirror, before and after the last attempt
         self._overridden = 0  # the serial of the state that `force` was given for
-        self._result, self._omissions = PullResult(), Omissions(are_allowed=False)  # of the last attempt
+        self._result, self._omissions = PullResult(), Omissions()  # of the last attempt
 
     def prepare(self, *, force: bool) -> None:
         """Refuse what cannot work before anything changes, then create the target."""
         source, target = self._source, self._target
         guards.check_sites(source, target)
-        source.with_versions = target.has_versions
         newest = self._source_history().complete()[-1]
-        self._result.omitted_versions = _why_versions_are_omitted(source, target)
+        if source.versioned_above():
+            why = "the source is a subdirectory of a versioned directory; mirror that directory to include them"
+            self._result.omitted_versions = why
         known = None
         with suppress(errors.NotFound):
             known = target.history().origin
@@ -236,8 +227,7 @@ class _Puller:
 
     def _make_suspect(self) -> None:
         target = self._target
-        if target.takes_notes:
-            target.core.change(lambda call: m.SetMirror(call, target.directory, is_suspect=True), m.ListMirrorsReply)
+        target.core.change(lambda call: m.SetMirror(call, target.directory, is_suspect=True), m.ListMirrorsReply)
 
     def _source_history(self) -> History:
         history, directory = self._source.history(), self._source.directory
@@ -263,7 +253,7 @@ class _Puller:
     def _pull(self, damaged: _Damage | None = None) -> History:
         """Pull the newest snapshot, after any stages. Return the source's snapshots."""
         result, uses_base, staged = self._result, not damaged, set[str]()
-        verified = damaged.snapshot if damaged and self._target.takes_notes else ""  # until the damage is marked
+        verified = damaged.snapshot if damaged else ""  # until the damage is marked
         for number in count():
             theirs, ours = self._source_history(), self._target_history()
             if verified and (ours.latest is None or ours.latest.status.name != verified):
@@ -274,7 +264,7 @@ class _Puller:
             newest = theirs.complete()[-1]
             wanted = next((it for it in stages if it.snapshot_id not in staged), newest)
             result.source_snapshot = wanted.status.name
-            self._omissions = Omissions(are_allowed=self._target.takes_notes)
+            self._omissions = Omissions()
             if not damaged and wanted is newest and (copy := self._current_copy(ours, wanted)) is not None:
                 result.snapshot = copy.status.name
                 self._omissions.inherit(wanted.notes)
@@ -312,10 +302,10 @@ class _Puller:
         return theirs
 
     def _current_copy(self, ours: History, wanted: m.IdentifiedSnapshot) -> m.IdentifiedSnapshot | None:
-        """A copy from before an upgrade may lack the old versions, and is then pulled again."""
+        """A copy that was stored before feature level 6 lacks the old versions, and is pulled again."""
         copy = ours.current_copy(wanted, self._name)
         lacks_versions = copy is not None and copy.status.file_count < wanted.status.file_count
-        return None if lacks_versions and self._source.with_versions else copy
+        return None if lacks_versions else copy
 
     def _keep_lost(self, theirs: History, ours: History) -> None:
         """Keep what the source has lost since it was pulled, before a pull deletes it and retention forgets it."""
@@ -355,7 +345,6 @@ class _Puller:
         retention, max_age_s = self._settings.over(history.origin)
         target.store_settings(history.origin, retention, max_age_s)
         self._result.newer = history.newer_than(self._result.snapshot)
-        self._result.notices_losses = self._source.takes_notes and target.takes_notes
         for name in history.expired(retention, source):
             if name != self._result.snapshot:
                 with suppress(errors.NotFound):

@@ -1,43 +1,34 @@
 """A directory in one of the two clusters, and the queries about its snapshots."""
 
-from functools import cached_property
-
 from dfs import paths
 from dfs.client import DfsClient
 from dfs.client.diff.pages import MasterDiffer
 from dfs.client.diff.trees import by_path
 from dfs.client.namespace import core_of
 from dfs.client.rpc.paging import paged
-from dfs.errors import AccessDenied, DfsError, InvalidName, LinkLoop, NotADirectory, NotFound, Unsupported
+from dfs.errors import AccessDenied, DfsError, InvalidName, LinkLoop, NotADirectory, NotFound
 from dfs.mirror.history import History
 from dfs.mirror.plan import is_equal
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus
-from dfs.rules.feature_level import LEVEL_MIRRORS, LEVEL_PULL_NOTES, LEVEL_VERSIONS
 
 
 class Site:
-    """`role` is "source" or "target". Comparisons include old file versions while `with_versions` is set."""
+    """`role` is "source" or "target". Comparisons include old file versions."""
 
     def __init__(self, client: DfsClient, directory: paths.AnyPath, role: str) -> None:
         self.client, self.core, self.directory = client, core_of(client), paths.normalise(directory)
-        self.with_versions = True
         try:
-            has_level = self.core.has_feature_level(LEVEL_MIRRORS)
+            client.cluster_status()
         except DfsError as error:  # both clusters may have the same name
             raise type(error)(f"{role}: {error.message}", **error.details) from None
-        if not has_level:
-            raise Unsupported(
-                f"the {role} cluster needs feature level {LEVEL_MIRRORS} for a mirror; upgrade all its nodes, then run "
-                "`dfs admin finish-upgrade`"
-            )
 
     def path(self, snapshot: str) -> str:
         return self.client.snapshots.path(self.directory, snapshot)
 
     def differ(self, old: str, new: str) -> MasterDiffer:
         """Compare two snapshots. If `old` is "", only empty directories can be compared with `new`."""
-        return MasterDiffer(self.core.ask, self.path(old or new), self.path(new), self.with_versions)
+        return MasterDiffer(self.core.ask, self.path(old or new), self.path(new), with_versions=True)
 
     def status(self, snapshot: str, relative: str) -> FileStatus | None:
         """Return the status of an entry of a snapshot, or None if the path leads nowhere."""
@@ -61,22 +52,13 @@ class Site:
         """Return whether the cluster was restored, rolled back or replaced since it was at `position`."""
         return self.core.ask(m.ListOrigins(self.directory, earlier=position), m.ListOriginsReply).has_lost_earlier
 
-    @cached_property
-    def takes_notes(self) -> bool:
-        """Whether the cluster can record what a pull lacks, and the other facts of `LEVEL_PULL_NOTES`."""
-        return self.core.has_feature_level(LEVEL_PULL_NOTES)
-
-    @cached_property
-    def has_versions(self) -> bool:
-        return self.core.has_feature_level(LEVEL_VERSIONS)
-
     def versioned_below(self) -> list[m.VersioningStatus]:
         """Return the versioned directories at and below this one."""
-        return [*self.client.versioning.list(self.directory)] if self.has_versions else []
+        return [*self.client.versioning.list(self.directory)]
 
     def versioned_above(self) -> m.VersioningStatus | None:
         """Return the versioned directory above this one. A key sees it under the path of its own directory."""
-        found = self.client.versioning.effective(self.directory) if self.has_versions else None
+        found = self.client.versioning.effective(self.directory)
         return None if found is None or self.versioned_below() else found
 
     def differs(self, old: str, new: str) -> bool:
@@ -86,7 +68,7 @@ class Site:
 
     def is_copy_of(self, snapshot: str) -> bool:
         """Return whether the live directory equals a snapshot, apart from the inodes that a restore renews."""
-        differ = MasterDiffer(self.core.ask, self.path(snapshot), self.directory, self.with_versions)
+        differ = MasterDiffer(self.core.ask, self.path(snapshot), self.directory, with_versions=True)
         return all(old and new and is_equal(old, new) for _, old, new in by_path(differ))
 
     def has_rewritten(self, old: str, new: str) -> bool:

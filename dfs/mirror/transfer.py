@@ -66,7 +66,7 @@ class Transfer:
         if path in self.omissions:
             return
         if isinstance(step, Edit):
-            yield edit_item(step, None if is_optional and self.target.takes_notes else path)
+            yield edit_item(step, None if is_optional else path)
             return
         try:
             paths.split(paths.join(self.divider.snapshot_path, path))
@@ -93,14 +93,14 @@ class Transfer:
             return
 
     def _batches(self, items: Iterable[Item]) -> Iterator[list[Item]]:
-        """Group items within the limits. The masters update the names of a file once per batch, from level 5 on."""
+        """Group items within the limits. The masters update the names of a file once per batch."""
         batch: list[Item] = []
         linked: set[int] = set()
         weight = size = 0
 
         def weight_of(item: Item) -> int:
             links = sum(count for file, count in item.links if file not in linked) // 4
-            return item.weight + (min(links, m.PULLED_CHANGES_MAX // 2) if self.target.takes_notes else links)
+            return item.weight + min(links, m.PULLED_CHANGES_MAX // 2)
 
         for item in items:
             is_full = size + item.size > min(PACK_SIZE, self.divider.batch_size)
@@ -110,7 +110,7 @@ class Transfer:
                 linked.clear()
             batch.append(item)
             weight, size = weight + weight_of(item), size + item.size
-            linked.update(file for file, _ in item.links if self.target.takes_notes)
+            linked.update(file for file, _ in item.links)
         if batch:
             yield batch
 
@@ -171,8 +171,8 @@ class Transfer:
             changes,
             (),
             self.replication,
-            self.target.takes_notes,
-            tuple(donors),
+            goes_on=True,
+            donors=tuple(donors),
         )
         reply = self.target.core.upload.commit(request, chunks, m.PullReply)
         self.serial = reply.serial

@@ -37,6 +37,7 @@ from dfs.net.messages import (
     EmptyTrashReply,
     GetClusterStatusReply,
     ListDirectoriesReply,
+    MirrorStatus,
     ScheduleStatus,
     VersioningStatus,
 )
@@ -53,6 +54,7 @@ from dfs.net.parts import (
     TrashEntry,
 )
 from dfs.rules import checksum
+from dfs.rules.feature_level import LEVEL
 from dfs.system import presence
 from dfs.testing.memory_inspection import MemoryInspection
 from dfs.testing.memory_packing import MemoryPacking
@@ -91,10 +93,11 @@ def healthy_status(space: SpaceStatus) -> GetClusterStatusReply:
             6 << 30,
             12,
             (),
+            level=LEVEL,
         )
         for number in range(1, 5)
     )
-    return GetClusterStatusReply(servers, space, 3, 64 << 20)
+    return GetClusterStatusReply(servers, space, 3, 64 << 20, level=LEVEL)
 
 
 class MemoryQuotas:
@@ -106,7 +109,7 @@ class MemoryQuotas:
 
 
 class MemorySnapshots:
-    """A fake of `DfsClient.snapshots` that reports no snapshots and no schedules."""
+    """A fake of `DfsClient.snapshots` that reports no snapshots, schedules or mirrors."""
 
     def list(self, path: str = "/") -> Iterator[SnapshotStatus]:
         paths.normalise(path)
@@ -114,6 +117,9 @@ class MemorySnapshots:
 
     def schedules(self, path: str = "/") -> Iterator[ScheduleStatus]:
         paths.normalise(path)
+        yield from ()
+
+    def mirrors(self) -> Iterator[MirrorStatus]:
         yield from ()
 
 
@@ -144,8 +150,8 @@ class MemoryClient(MemoryPacking):
         self.faults: dict[str, DfsError] = {}
         self.down: DfsError | None = None
         self.masters: list[MasterStatus | tuple[str, DfsError]] = [
-            MasterStatus(f"m{number}", "leader" if number == 1 else "follower", 7, 42, 42, "m1", __version__, 61.0)
-            for number in (1, 2, 3)
+            MasterStatus(name, role, 7, 42, 42, "m1", __version__, 61.0, level=LEVEL, state_level=LEVEL)
+            for name, role in (("m1", "leader"), ("m2", "follower"), ("m3", "follower"))
         ]
         self.status_reply: GetClusterStatusReply | None = None
         self.quotas = MemoryQuotas()

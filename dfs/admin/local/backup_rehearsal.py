@@ -17,7 +17,7 @@ from typing import Final
 from dfs.admin.local import backup_restore
 from dfs.admin.local.backup_restore import CALL_TIMEOUT_S, SEARCH_THREADS, Search, backups_token, connect
 from dfs.config import ClusterConfig
-from dfs.errors import DfsError, ProtocolError, StorageCorrupt
+from dfs.errors import DfsError, StorageCorrupt
 from dfs.master.raft_state import MasterState
 from dfs.master.state.content import extents
 from dfs.master.state.content.chunkmap import CodedChunk
@@ -165,8 +165,7 @@ class _Servers:
                     if len(batch) < m.FIND_CHUNKS_MAX:
                         return
         except DfsError as error:
-            hint = "; it may run an older release" if isinstance(error, ProtocolError) else ""
-            self.unsearched[name] = error.message + hint
+            self.unsearched[name] = error.message
             if unanswered is not None:
                 unanswered += (replica.handle for replica in batch)
 

@@ -28,7 +28,6 @@ from dfs.net.blocking.channel import Channel, expect
 from dfs.net.security.auth import ClusterKey
 from dfs.net.sockets import is_own_address
 from dfs.raft.checksums import load_exclusion
-from dfs.rules.feature_level import LEVEL_SUMMARIES
 from dfs.runtime.clock import Deadline
 from dfs.runtime.data_mounts import find_unmounted
 from dfs.system import presence
@@ -132,9 +131,6 @@ def _ask(master: MasterConfig, key: ClusterKey) -> MasterCondition:
             if status.name != master.name:
                 return MasterCondition(master, is_local, Presence.SILENT, problem=f"{status.name} has its address")
             role = status.role
-            if status.level < LEVEL_SUMMARIES:
-                problem = "" if role == "joining" else "it runs an older version, which cannot describe its state"
-                return MasterCondition(master, is_local, Presence.RUNNING, role, problem=problem)
             reply = expect(channel.call(m.SummarizeState(), Deadline.after(SUMMARY_TIMEOUT_S)), m.SummarizeStateReply)
             cluster = _cluster_status(channel) if role == "leader" else None
     except DfsError as error:

@@ -52,7 +52,6 @@ def run(
             with DfsClient(ClusterAccess.from_config(config)) as client:
                 for problem in check_started(config, client):
                     log.warning("cluster_degraded", problem=problem)
-                client.objects(paths.ROOT)  # fails, before anything is stored, if the feature level is too low
                 for name in buckets:
                     _create_bucket(client, name, supervisor)
                 supervisor.start(GATEWAY, dfs_command(config, "s3", *servers[GATEWAY]))

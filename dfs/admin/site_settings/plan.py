@@ -30,7 +30,6 @@ from dfs.client.api.keys import parse_rights
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus
 from dfs.rules.erasure import Code
-from dfs.rules.feature_level import LEVEL_VERSIONS
 from dfs.rules.formatting import count_text, shell_quote, size_text, utc_time
 from dfs.rules.protection import UNKNOWN_LAYOUT, Layout, why_unplaceable
 from dfs.s3.bucket_settings import OWNER_RIGHTS, Setting
@@ -42,7 +41,6 @@ from dfs.s3.protocol.errors import S3Error
 KEY: Final = "key"
 KEY_FILE: Final = "key-file"
 TOMBSTONE: Final = "tombstone"  # a revoked key that exists only to occupy its ID
-_NEEDS_UPGRADE: Final = f"needs feature level {LEVEL_VERSIONS}; upgrade all nodes, then run: dfs admin finish-upgrade"
 
 
 class Action(enum.StrEnum):
@@ -85,7 +83,6 @@ class Target:
     key_problem: str = ""  # why no key can be created
     key_files: Mapping[str, bool] | None = None  # whether each existing file holds its key; None without a directory
     key_ids: Mapping[str, bytes] = field(default_factory=dict)  # of the keys that are not revoked
-    has_versions: bool = True  # by its feature level
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,8 +133,6 @@ def _key_step(name: str, key: Key, target: Target, consent: Consent) -> Step:
             return step.to(Action.BLOCKED, "it is revoked here; --recreate-revoked creates it again, with a new secret")
         is_file_taken = name in (target.key_files or ())
         reason = _why_missing(key.path, target) or _why_mirrored(key.path, target) or target.key_problem
-        if m.KeyRights.GOVERN in parse_rights(key.rights) and not target.has_versions:
-            reason = reason or f"the govern right {_NEEDS_UPGRADE}"
         if reason := reason or (_file_taken(name) if is_file_taken else ""):
             return step.to(Action.BLOCKED, reason)
         note = "a key of this name was revoked here; S3 credentials that were chosen for it stay refused"
@@ -272,8 +267,6 @@ def _why_mirrored(path: str, target: Target, *, or_above: bool = False) -> str:
 
 
 def _why_not_versioned(path: str, new: Versioning, old: Versioning | None, target: Target) -> str:
-    if not target.has_versions:
-        return f"versioning {_NEEDS_UPGRADE}"
     if old is not None and weakens_lock(new, old):
         return f"it would weaken the object lock here: {versioning_text(old)}"
     for other, settings in target.settings.directories.items():

@@ -31,14 +31,12 @@ from dfs.admin.site_settings.document import (
 from dfs.admin.site_settings.plan import KEY, KEY_FILE, TOMBSTONE, Step, Target, key_file_name, name_by_id
 from dfs.admin.site_settings.versioning import default_retention, saved_versioning
 from dfs.client import DfsClient
-from dfs.client.namespace import core_of
 from dfs.config import ClusterConfig
-from dfs.errors import AccessDenied, ConfigError, Conflict, LinkLoop, LocalError, NotADirectory, NotFound, Unsupported
+from dfs.errors import AccessDenied, ConfigError, Conflict, LinkLoop, LocalError, NotADirectory, NotFound
 from dfs.health.survival import reported_layout
 from dfs.net import messages as m
 from dfs.net.key_file import KeyFile
 from dfs.net.parts import FileStatus, Kind
-from dfs.rules.feature_level import LEVEL_BUCKET_SETTINGS, LEVEL_VERSIONS
 from dfs.s3.bucket_settings import BucketSettings, Setting, bucket_status, settings_of
 from dfs.s3.key_binding import is_own_key
 from dfs.s3.setting_survey import record_root, root_entries
@@ -68,18 +66,12 @@ def observe(node: DfsClient, saved: SiteSettings, key_dir: Path | None, config: 
         key_problem = error.message
     key_files = None if key_dir is None else _key_files(node, key_dir, saved.keys, records)
     key_ids = {name: record.key_id for name, record in records.items()}
-    now_ms, has_versions = node.keys.now_ms(), core_of(node).has_feature_level(LEVEL_VERSIONS)
-    return Target(settings, now_ms, directories, mirrors, servers, key_problem, key_files, key_ids, has_versions)
+    return Target(settings, node.keys.now_ms(), directories, mirrors, servers, key_problem, key_files, key_ids)
 
 
 def _check_client(node: DfsClient) -> None:
     if node.access.uses_key:
         raise AccessDenied("saving and applying settings needs the cluster secret; use --config CLUSTER_INI")
-    if not core_of(node).has_feature_level(LEVEL_BUCKET_SETTINGS):
-        raise Unsupported(
-            f"saving and applying settings needs feature level {LEVEL_BUCKET_SETTINGS}; upgrade all nodes, then run "
-            "`dfs admin finish-upgrade`"
-        )
 
 
 def _read(node: DfsClient, statuses: Mapping[str, FileStatus]) -> tuple[SiteSettings, dict[str, m.KeyRecord]]:

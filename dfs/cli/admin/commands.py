@@ -23,24 +23,22 @@ from dfs.cli.admin.servers import SERVER_COMMANDS
 from dfs.cli.admin.settings import admin_settings
 from dfs.cli.admin.time_reset import admin_reset_time
 from dfs.cli.admin.verify import verify_masters
-from dfs.cli.cluster.encryption import plaintext_connection_lines
 from dfs.cli.context import Cli
 from dfs.cli.exit_codes import EXIT_FAILED, exit_code_of
 from dfs.cli.group import Command, SubcommandGroup, json_option, pass_cli
 from dfs.cli.operands import REMOTE
 from dfs.client.api.admin import MasterAnswer
 from dfs.config import MasterConfig
-from dfs.errors import DfsError, InvalidArgument, ProtocolError, Unsupported, VersionMismatch
+from dfs.errors import DfsError, InvalidArgument
 from dfs.health.checks.masters import check_hanging_disk
 from dfs.net.messages import FinishUpgradeReply
-from dfs.rules.feature_level import LEVEL_TLS
 from dfs.runtime.clock import Deadline
 
 UPGRADE_WAIT_S: Final = 30.0  # default wait for every master to persist the new feature level
 IRREVERSIBLE: Final = "older versions will then refuse to start, so no node can be rolled back"
 
 
-@click.group("admin", cls=SubcommandGroup, aliases={"tail": "seal"})
+@click.group("admin", cls=SubcommandGroup)
 def admin_command() -> None:
     """Administer the cluster: leadership, checkpoints, backups, chunk servers and upgrades."""
 
@@ -66,7 +64,6 @@ for _subcommand in (
 @admin_command.command("seal", cls=Command)
 @click.argument("path", type=REMOTE, metavar="FILE")
 @click.option("--discard", is_flag=True, help="Close the tail, discarding records that no server has.")
-@click.option("--give-up", "gives_up", is_flag=True, hidden=True, help="Alias for --discard.")
 @click.option(
     "--force",
     "is_forced",
@@ -75,7 +72,7 @@ for _subcommand in (
 )
 @json_option
 @pass_cli
-def admin_seal(cli: Cli, path: str, discard: bool, gives_up: bool, is_forced: bool, as_json: bool) -> None:
+def admin_seal(cli: Cli, path: str, discard: bool, is_forced: bool, as_json: bool) -> None:
     """Seal the open tail of FILE, the chunk that receives appended records.
 
     The masters normally seal tails automatically. A tail stays open, and FILE rejects appends, only if no server in its
@@ -86,7 +83,6 @@ def admin_seal(cli: Cli, path: str, discard: bool, gives_up: bool, is_forced: bo
     active appenders start over as new appenders. It is refused while a server in the chain is unreachable. --force
     overrides this and keeps any part of the tail that is found on a copied disk.
     """
-    discard = discard or gives_up
     if is_forced and not discard:
         raise click.UsageError("--force requires --discard")
     path = cli.resolve(path)
@@ -289,24 +285,14 @@ def admin_finish_upgrade(cli: Cli, is_plan: bool, as_json: bool) -> None:
     nothing is changed and the exit code is 1.
     """
     admin = cli.client.admin
-    try:
-        reply = before = admin.finish_upgrade(is_plan=True)
-        if not as_json and not before.missing and before.level < LEVEL_TLS <= before.newest:
-            output.messages(plaintext_connection_lines(cli.client, cli.client_config()))
-        if not is_plan and not _is_finished(before):
-            if not as_json and not before.missing:
-                output.message(f"raising the feature level from {before.level} to {before.newest}; {IRREVERSIBLE}")
-            deadline = Deadline.after(cli.timeout_s or UPGRADE_WAIT_S)
-            reply = admin.finish_upgrade()
-            while reply.level >= reply.newest and reply.missing and not deadline.has_passed:
-                reply = admin.finish_upgrade()  # blocks briefly, so this is not a busy loop
-    except VersionMismatch:
-        raise
-    except (Unsupported, ProtocolError) as error:
-        raise Unsupported(
-            "the leader runs an older version that cannot finish an upgrade; upgrade every master first (`dfs"
-            f" doctor` lists the outdated ones); the leader replied: {error.message}"
-        ) from None
+    reply = before = admin.finish_upgrade(is_plan=True)
+    if not is_plan and not _is_finished(before):
+        if not as_json and not before.missing:
+            output.message(f"raising the feature level from {before.level} to {before.newest}; {IRREVERSIBLE}")
+        deadline = Deadline.after(cli.timeout_s or UPGRADE_WAIT_S)
+        reply = admin.finish_upgrade()
+        while reply.level >= reply.newest and reply.missing and not deadline.has_passed:
+            reply = admin.finish_upgrade()  # blocks briefly, so this is not a busy loop
     if as_json:
         output.print_json({**asdict(reply), "is_finished": _is_finished(reply), "is_plan": is_plan})
     else:

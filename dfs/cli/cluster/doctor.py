@@ -28,7 +28,6 @@ from dfs.health.findings import Finding, ok, problem, skipped
 from dfs.health.observation import Observation
 from dfs.net.messages import KeyRights
 from dfs.net.security.auth import ClusterKey
-from dfs.rules.feature_level import LEVEL_OBJECTS
 from dfs.s3.setting_survey import survey_settings
 from dfs.system import presence
 from dfs.system.host import IS_LINUX
@@ -218,7 +217,7 @@ def _observe(cli: Cli, config: ClusterConfig | None) -> Observation:
     seen = observe(cli.client, config, Extra.ALL, log_reasons=local_log_reasons(config))
     if seen.cluster is None or seen.cluster.backup.state == "empty":  # empty masters may refuse to list
         return seen
-    if seen.cluster.level >= LEVEL_OBJECTS and not cli.client.access.uses_key:
+    if not cli.client.access.uses_key:
         with suppress(DfsError):  # the cluster has just lost its leader
             seen = replace(seen, bucket_settings=survey_settings(cli.client))
     return seen

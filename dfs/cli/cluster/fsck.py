@@ -126,7 +126,7 @@ def _report_unlisted(status: GetClusterStatusReply, *, has_singles: bool, with_s
     if space.snapshot_count and not with_snapshots:
         where, todo = "snapshots or deleted files", "`dfs fsck --snapshots` checks the snapshots"
     else:
-        where, todo = "deleted files", "`dfs trash ls` lists the trash, and `dfs expunge` empties it"
+        where, todo = "deleted files", "`dfs trash ls` lists the trash, and `dfs trash empty` empties it"
     if count := space.under_replicated_live:
         found.append(f"{count_text(count, 'chunk')} of {where} {'lacks' if count == 1 else 'lack'} replicas; {todo}")
     if (count := status.protection.single_copy_count) and not has_singles:

@@ -1,7 +1,6 @@
 """The `up` and `down` commands: run a complete cluster on this machine."""
 
 import os
-import sys
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -239,14 +238,14 @@ def down_command(cli: Cli, names: tuple[str, ...], grace_s: float) -> None:
     here = (name for name, node in config.nodes.items() if is_own_address(node.address))
     if foreign := [name for name in here if local.is_listening(name)]:
         output.notice(f"dfs: down: warning: {_cannot_stop(local, foreign)}")
-    # The mount table has only the cluster's name, which several clusters may share. Scripts rely on the piped text.
-    advice = "if it belongs to this cluster" if sys.stdout.isatty() else "to unmount"
+    # The mount table has only the cluster's name, which several clusters may share.
     own = [
         str(it.mount_point) for it in device.mounts() if it.may_belong_to(config.name) and os.geteuid() in (0, it.user)
     ]
     for directory in own:
-        output.message(f"still mounted: {output.display(directory)} ({advice}: dfs umount {shell_quote(directory)})")
-    if own and sys.stdout.isatty():
+        advice = f"if it belongs to this cluster: dfs umount {shell_quote(directory)}"
+        output.message(f"still mounted: {output.display(directory)} ({advice})")
+    if own:
         output.message("mounts that you keep will resume after `dfs up`")
 
 

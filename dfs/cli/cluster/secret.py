@@ -12,12 +12,10 @@ from dfs.cli import exit_codes, output
 from dfs.cli.context import Cli
 from dfs.cli.group import Command, SubcommandGroup, json_option, pass_cli
 from dfs.config import ClusterConfig
-from dfs.errors import Unsupported
 from dfs.net.members import with_members
 from dfs.net.messages import TransportStatus
 from dfs.net.security.access_key import SECRET_NUMBER_MAX
 from dfs.net.security.secret_file import Secret, SecretState, read_secrets, replace_secrets
-from dfs.rules.feature_level import LEVEL_TLS
 from dfs.rules.formatting import names_text
 from dfs.runtime.clock import SYSTEM_CLOCK
 
@@ -125,11 +123,6 @@ def secret_drop(cli: Cli, number: int, force: bool, leaked: bool, as_json: bool)
 def _survey(cli: Cli) -> tuple[ClusterConfig, Rotation]:
     config = cli.cluster_config()
     found, cluster = read_secrets(config.secret_file), cli.client.cluster_status()
-    if cluster.level < LEVEL_TLS:
-        raise Unsupported(
-            f"rotating the secret needs feature level {LEVEL_TLS}, but the cluster is at level {cluster.level}; "
-            "upgrade every node, then run `dfs admin finish-upgrade`"
-        )
     masters = with_members(config, cli.client.admin.members()).masters
     addresses = node_addresses(cli.client, config, cluster)
     nodes = cli.client.inspection.transport(addresses, cli.timeout_s or NODES_TIMEOUT_S)

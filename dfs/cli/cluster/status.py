@@ -1,6 +1,5 @@
 """The `status` command: query all masters and report the cluster's health as text or JSON."""
 
-import sys
 from collections.abc import Iterator
 from typing import Final
 
@@ -68,8 +67,7 @@ def _lines(diagnosis: Diagnosis, root: str) -> Iterator[str]:
     text = f": {output.escape_controls(problems)}" if problems else ""
     text = output.coloured(verdict, _COLOUR[verdict]) + text
     if diagnosis.unchecked:
-        remark = f"(not checked with an access key: {', '.join(diagnosis.unchecked)})"
-        yield from [f"{text} {remark}"] if sys.stdout.isatty() else [text, remark]  # scripts compare the first line
+        yield f"{text} (not checked with an access key: {', '.join(diagnosis.unchecked)})"
         yield f"`dfs fsck {shell_quote(root)}` checks the files of this key"
     else:
         yield text
@@ -142,7 +140,7 @@ def _cluster_lines(cluster: GetClusterStatusReply, protection: Survival) -> Iter
         f" {count_text(space.garbage_count, 'chunk')} of garbage"
     )
     if protection.text:
-        yield f"protection: {protection.sentences if sys.stdout.isatty() else protection.text}"
+        yield f"protection: {protection.text}"
     if cluster.backup.state:
         yield f"metadata backup: {backup_text(cluster.backup)}"
     if space.unclaimed_count:

@@ -28,7 +28,6 @@ from dfs.errors import (
     LocalError,
     NotADirectory,
     NotFound,
-    Unsupported,
 )
 from dfs.net.attributes import inheritance_of
 from dfs.net.messages import DeleteReply, VersioningStatus
@@ -192,38 +191,22 @@ def cp_command(
     """
     recursive, preserve = recursive or archive, preserve or archive
 
-    def copy_as_supported(source: str, target: str) -> None:
-        nonlocal preserve
-        try:
-            made = cli.client.copy(source, target, recursive=recursive, overwrite=force or asks, preserve=preserve)
-        except Unsupported as error:
-            if not preserve:
-                raise
-            report(
-                cli.command, f"warning: the copy gets the current time, and hard links become separate files: {error}"
-            )
-            preserve = False
-            copy_as_supported(source, target)
-        else:
-            if preserve:
-                _warn_of_missing_inheritance(cli, made)
-
     def copy(source: Operand, target: str) -> bool:
         if source.typed.rstrip("/").endswith("/.") and target != cli.resolve(paths[-1]):
             problem = f"cannot merge {source.typed!r} into the existing directory {paths[-1]!r}"
-            if preserve:
-                raise LocalError(f"{problem}; copy it to a new name")
-            report(cli.command, f"warning: {problem}; copying it to {target!r}")  # scripts of 0.5.0 rely on this
+            raise LocalError(f"{problem}; copy it to a new name")
         if recursive and (force or asks) and is_link_to(cli.client, source.path, target):
             raise LocalError(f"{source.typed!r} and {target!r} are the same file; nothing was copied")
         try:
-            copy_as_supported(source.path, target)
+            made = cli.client.copy(source.path, target, recursive=recursive, overwrite=force or asks, preserve=preserve)
         except AlreadyExists as error:
             if force or asks:
                 raise
             raise LocalError(f"{target!r} exists; add -f to replace it") from error
         except IsADirectory as error:
             raise _directory_error(error, source, recursive) from error
+        if preserve:
+            _warn_of_missing_inheritance(cli, made)
         return True
 
     _to_target(cli, paths, copy, exact=exact, asks=asks, verbose=verbose)

@@ -95,10 +95,6 @@ def pull_command(
                 cli.warn_once(
                     f"the source no longer has snapshot {output.display(result.newer)}, which is its newest here"
                 )
-            if not (result.notices_losses or quiet):
-                cli.warn_once(
-                    "changes that the source loses are kept only once the upgrade of both clusters is finished"
-                )
             if result.omitted_versions:
                 cli.warn_once(f"old file versions and locks are not mirrored: {result.omitted_versions}")
             if is_same_cluster(remote, cli.client):

@@ -1,6 +1,5 @@
 """The `snapshot` command. Other commands read a snapshot's contents under DIRECTORY/.snapshot/NAME."""
 
-import sys
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
@@ -90,11 +89,11 @@ def snapshot_ls(cli: Cli, directory: str | None, as_versions: bool, human: bool,
     above = next((it.snapshot for it in found if it.snapshot and it.snapshot.directory != it.path), None)
     if rows:
         output.lines(output.table([("CREATED", "FILES", "SIZE", "DIRECTORY", "NAME"), *rows], right=(1, 2)))
-    elif above is not None and sys.stdout.isatty():
+    elif above is not None:
         _print_versions(cli, path, human, as_json)
         return
     else:
-        output.message("there are no snapshots")  # scripts compare this line
+        output.message("there are no snapshots")
     if above is not None:
         listing = f"`{versions.list_command(path)}` lists all versions"
         report(cli.command, f"{output.display(path)} is in {versions.snapshot_text(above)}; {listing}")

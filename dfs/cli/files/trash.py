@@ -1,9 +1,8 @@
 """The commands `undelete`, `trash` and `expunge`."""
 
-import sys
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any
 
 import click
 
@@ -17,7 +16,6 @@ from dfs.cli.quantities import Count
 from dfs.cli.versions import count_newer_entries, newer_entries_text, recovery_hint
 from dfs.documents import trash_entry_json
 from dfs.errors import DfsError, NotFound
-from dfs.net.messages import GetClusterStatusReply
 from dfs.net.parts import TrashEntry
 from dfs.rules.formatting import count_text
 lazy from dfs.health.checks.chunks import full_text
@@ -150,34 +148,23 @@ def _empty(cli: Cli, trash_ids: tuple[int, ...], as_json: bool) -> None:
         output.print_json({"entry_count": count, "size": size})
     elif count or not failures.count:
         entries = output.count_text(count, "trash entry", "trash entries")
-        if sys.stdout.isatty():
-            output.message(f"deleted {entries} ({output.size_text(size)})")
-            output.messages(remark.sentence for remark in (_space_remarks(cli) if size else ()))
-        else:
-            output.message(f"released {entries}, {output.size_text(size)}{grace_text(cli) if size else ''}")
+        output.message(f"deleted {entries} ({output.size_text(size)})")
+        if size:
+            output.messages(_space_remarks(cli))
     failures.finish()
 
 
-class _Remark(NamedTuple):
-    """One fact about the space of deleted data."""
-
-    suffix: str  # continues the message in a pipe, where scripts rely on the text
-    sentence: str  # is a line of its own on a terminal
-
-
 def grace_text(cli: Cli, *, is_garbage: bool = False) -> str:
-    """Return a message suffix that says when the space of deleted data is freed, or "" if that is unknown.
-
-    `is_garbage` means that nothing refers to the data any more.
-    """
-    return "".join(remark.suffix for remark in _space_remarks(cli, is_garbage=is_garbage))
+    """Return the remarks on the space of deleted data as the suffix of a message."""
+    return "".join(f"; {remark}" for remark in _space_remarks(cli, is_garbage=is_garbage))
 
 
-def _space_remarks(cli: Cli, *, is_garbage: bool = False) -> Iterator[_Remark]:
+def _space_remarks(cli: Cli, *, is_garbage: bool = False) -> Iterator[str]:
+    """Yield lines that say when the space of deleted data is freed. `is_garbage` means that nothing refers to it."""
     in_snapshots = "data that is also in a snapshot keeps its space"
     if cli.find_key_file() is not None:  # the query needs the cluster secret, and its denial would be audited
         if not is_garbage:
-            yield _Remark(", except what snapshots hold", in_snapshots)
+            yield in_snapshots
         return
     try:
         grace_s = cli.client.inspection.report().rules.garbage_grace_s
@@ -188,33 +175,23 @@ def _space_remarks(cli: Cli, *, is_garbage: bool = False) -> Iterator[_Remark]:
         why = "data from before the restore is kept for a newer copy of the metadata"
         if status.rollback:
             why = "no space is freed until the rollback of the masters is resolved"
-        yield _Remark(f", {why} (see `dfs status`)", f"{why}; see `dfs status`")
+        yield f"{why}; see `dfs status`"
         return
     when = f"in about {output.duration_text(grace_s)}" if grace_s else "immediately"
-    if grace_s and full_note(cli, status):
+    if grace_s and full_text(status, cli.client_config()):
         when = f"early as writes need it (the cluster is full), and the rest {when}"
-    yield _Remark(f", space is freed {when}", f"the space is freed {when}")
+    yield f"the space is freed {when}"
     if status.erasure.stored_size:
-        yield _Remark(" (later for erasure-coded data)", "the space of erasure-coded data is freed later")
+        yield "the space of erasure-coded data is freed later"
     if is_garbage:
         return
-    if has_snapshots := status.space.snapshot_count:
-        yield _Remark(", except what snapshots hold (see `dfs snapshot du`)", f"{in_snapshots}; see `dfs snapshot du`")
+    if status.space.snapshot_count:
+        yield f"{in_snapshots}; see `dfs snapshot du`"
     if _has_old_versions(cli):
-        yield _Remark(
-            f", {'and' if has_snapshots else 'except'} what file versions hold",
-            "data that is also in a file version keeps its space; see `dfs versions ls`",
-        )
+        yield "data that is also in a file version keeps its space; see `dfs versions ls`"
 
 
 def _has_old_versions(cli: Cli) -> bool:
     with suppress(DfsError):
         return any(root.version_count for root in roots_below(cli, paths.ROOT))
     return False
-
-
-def full_note(cli: Cli, status: GetClusterStatusReply) -> str:
-    """Describe a full cluster. Return "" if it has space, or in a pipe, where scripts rely on the text."""
-    if not sys.stdout.isatty():
-        return ""
-    return full_text(status, cli.client_config())

@@ -4,7 +4,6 @@ In `df`, a disk that several chunk servers of this machine share is counted once
 `chunks` and the rows from `garbage` on add up to USED.
 """
 
-import sys
 from collections.abc import Iterator
 from typing import Any, Final
 
@@ -14,13 +13,13 @@ from dfs import paths as path_rules
 from dfs.cli import output
 from dfs.cli.context import Cli
 from dfs.cli.files.quota import HEADER, columns
-from dfs.cli.files.trash import full_note
 from dfs.cli.files.version_space import REMEDY, report_share, roots_below, roots_in, within, without_versions
 from dfs.cli.group import command, human_option, json_option, pass_cli, stale_option
 from dfs.cli.operands import REMOTE, Operand, statuses
 from dfs.cli.output import count_text
 from dfs.client.api.servers import room
 from dfs.documents import df_json, disk_usage, quota_json, share_json, space_figures_for_key, withheld
+from dfs.health.checks.chunks import full_text
 from dfs.net.messages import CompactionStatus, ErasureStatus, VersioningStatus
 from dfs.net.parts import FileStatus, Kind, QuotaStatus, SpaceStatus
 
@@ -134,7 +133,7 @@ def df_command(cli: Cli, path: str | None, human: bool, inodes: bool, as_json: b
         (size(capacity), size(capacity - free), size(free), percent, servers),
     ]
     output.lines(output.table(rows, right=(0, 1, 2, 3)))
-    if full := full_note(cli, status):
+    if full := full_text(status, cli.client_config()):
         output.message(f"the cluster is {full}; see `dfs help space full`")
     output.line()
     files = "files", space.live_size, f"{count_text(space.file_count, 'file')} (size without replicas)"
@@ -147,18 +146,17 @@ def df_command(cli: Cli, path: str | None, human: bool, inodes: bool, as_json: b
     chunks, garbage = count_text(space.chunk_count, "chunk"), count_text(space.garbage_count, "chunk")
     kept = count_text(space.unclaimed_count, "chunk")
     inline = count_text(space.inline_count, "small chunk")
-    explains_unlinked = space.unlinked_count > 0 and sys.stdout.isatty()  # scripts rely on the text in a pipe
-    until = "freed after about a minute unless" if explains_unlinked else "kept while"
-    unlinked = f"{count_text(space.unlinked_count, 'deleted entry', 'deleted entries')}, {until} open on a mount"
+    deleted = count_text(space.unlinked_count, "deleted entry", "deleted entries")
+    unlinked = f"{deleted}, freed after about a minute unless open on a mount"
     held = ", except what snapshots hold" if space.snapshot_count else ""
     what_fills_them = (
         files,
         *_version_rows(roots),
-        ("trash", space.trash_size, f"{entries}, freed when they expire or by `dfs expunge`{held}"),
+        ("trash", space.trash_size, f"{entries}, freed when they expire or by `dfs trash empty`{held}"),
         *([("unlinked", space.unlinked_size, unlinked)] if space.unlinked_count else []),
         ("snapshots", space.snapshot_size, f"{snapshots}; what they share with files takes no space"),
         ("chunks", space.chunk_stored_size, f"{chunks} with all replicas, of files, trash and snapshots"),
-        *_usage_rows(status.compaction, has_snapshots=space.snapshot_count > 0, explains_unlinked=explains_unlinked),
+        *_usage_rows(status.compaction, has_snapshots=space.snapshot_count > 0, has_unlinked=space.unlinked_count > 0),
         *_erasure_rows(status.erasure),
         ("inline", space.inline_size, f"{inline} in the masters' state, not on these disks yet"),
         ("garbage", space.garbage_stored_size, f"{garbage} being removed from the disks"),
@@ -196,9 +194,7 @@ def _disk_rows(usage: dict[str, int]) -> list[tuple[str, int, str]]:
     return [*(row for row in rows if row[1]), other]
 
 
-def _usage_rows(
-    compaction: CompactionStatus, *, has_snapshots: bool, explains_unlinked: bool
-) -> list[tuple[str, int, str]]:
+def _usage_rows(compaction: CompactionStatus, *, has_snapshots: bool, has_unlinked: bool) -> list[tuple[str, int, str]]:
     """Return the parts of the row "chunks"; none before the leader's first survey."""
     usage = compaction.usage
     if usage is None:
@@ -206,7 +202,7 @@ def _usage_rows(
     age = f" (as of {output.duration_text(compaction.usage_age_s)} ago)" if compaction.is_usage_stale else ""
     reclaimed = "`dfs admin repack /`" if compaction.state == "off" else "compaction"
     also, which = (", and possibly by snapshots", "; see `dfs snapshot du`") if has_snapshots else ("", "")
-    deleted, kinds = ("  deleted", " (trash and unlinked)") if explains_unlinked else ("  in trash", "")
+    deleted, kinds = ("  deleted", " (trash and unlinked)") if has_unlinked else ("  in trash", "")
     return [
         ("  live", usage.live_stored_size, f"used by files{age}"),
         (deleted, usage.trash_stored_size, f"used {'' if also else 'only '}by deleted files{kinds}{also}"),
@@ -235,12 +231,10 @@ def _garbage_rows(size: int, pinned: int) -> list[tuple[str, int, str]]:
 
 
 def _inode_rows(space: SpaceStatus) -> list[tuple[str, ...]]:
-    """Return the table of `df -i`. Older masters report no limit and count only live entries."""
-    used, limit = space.inode_count or space.file_count + space.directory_count, space.inode_limit
-    total, free, percent = (
-        (str(limit), str(max(0, limit - used)), f"{100 * used / limit:.0f}%") if limit else ("-",) * 3
-    )
-    return [("INODES", "IUSED", "IFREE", "IUSE%"), (total, str(used), free, percent)]
+    """Return the table of `df -i`."""
+    used, limit = space.inode_count, space.inode_limit
+    row = str(limit), str(used), str(max(0, limit - used)), f"{100 * used / limit:.0f}%"
+    return [("INODES", "IUSED", "IFREE", "IUSE%"), row]
 
 
 @command("count")

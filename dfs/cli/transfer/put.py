@@ -168,7 +168,7 @@ def _report_deleted_space(cli: Cli) -> None:
         space = cli.client.cluster_status().space
         if space.trash_size:
             size = size_text(space.trash_size)
-            hint = "`dfs expunge` empties it and reports when the space will be freed"
+            hint = "`dfs trash empty` empties it and reports when the space will be freed"
             output.notice(f"dfs: {cli.command}: the trash holds {size}: {hint}")
         elif space.garbage_stored_size:
             size = size_text(space.garbage_stored_size)

@@ -15,8 +15,6 @@ def backup_text(status: BackupStatus) -> str:
     """Return the age, size and location of the newest backup, or why there is none."""
     if status.state == "off":
         return "disabled (backup_interval = 0 s)"
-    if not status.state:
-        return "not available below feature level 3"
     if status.newest is None:
         text = "none yet" if status.state != "empty" else "none; no file has been created"
         text += "; the first is taken within a minute" if status.state == "waiting" and not status.error else ""
@@ -51,7 +49,7 @@ def diagnose_backup(status: BackupStatus) -> Iterator[Finding]:
     elif status.state == "overdue" or status.error or _lacks_copies(status):
         todo = "start stopped chunk servers and free space on full disks; `dfs admin backup` retries now"
         yield problem(Code.BACKUP_FAILING, "metadata", text, _RISK, todo)
-    elif status.state:  # otherwise the unfinished upgrade is reported
+    elif status.state:  # an access key is not told the state
         yield ok("backup", "metadata", text)
 
 

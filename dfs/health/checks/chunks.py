@@ -9,7 +9,6 @@ from dfs.health.findings import Finding, ok, problem
 from dfs.health.observation import Observation, is_running
 from dfs.net.messages import GetClusterStatusReply
 from dfs.net.parts import ProtectionStatus, ServerStatus
-from dfs.rules.feature_level import LEVEL_RETAINED_REPLICAS
 from dfs.rules.formatting import count_text, names_text, size_text
 
 
@@ -25,7 +24,7 @@ def check_chunks(seen: Observation) -> Iterator[Finding]:
         yield problem(Code.REPAIR_BLOCKED, "cluster", what, why, todo)
     if full := full_text(status, seen.config):
         why = "writes fail, unless the trash of their access key gives way; existing data is safe and readable"
-        todo = "delete files and run `dfs expunge`, which reports when the space is free, or add disks or chunk servers"
+        todo = "delete files and run `dfs trash empty`, which says when the space is free, or add disks or servers"
         if status.space.snapshot_count or seen.uses_key:
             todo += ". Snapshots keep the space of their files; `dfs snapshot du` shows how much each holds"
         if old_size := sum(root.size for root in seen.versioned):
@@ -61,7 +60,7 @@ def deleted_data_advice(status: GetClusterStatusReply) -> str:
     full = [server.info.name for server in working if not has_room(server, status.chunk_size)]
     space, ways = status.space, []
     if space.trash_size:
-        ways.append(f"the trash holds {size_text(space.trash_size)}, which `dfs expunge` deletes permanently")
+        ways.append(f"the trash holds {size_text(space.trash_size)}, which `dfs trash empty` deletes permanently")
     if space.snapshot_count:
         ways.append("`dfs snapshot du` shows what the removal of each snapshot would free")
     if not (full and ways):
@@ -166,12 +165,8 @@ def _check_single_copies(status: GetClusterStatusReply) -> Iterator[Finding]:
 
 def single_copy_remedy(status: GetClusterStatusReply) -> str:
     """Return how to add replicas to all data whose replication factor is 1."""
-    is_kept = status.space.snapshot_count or status.space.trash_count
-    if not (is_kept or status.level >= LEVEL_RETAINED_REPLICAS):
-        return f"unless that is intended, run `dfs setrep -R {status.replication} PATH`"
-    first = "`dfs admin finish-upgrade`, then " if status.level < LEVEL_RETAINED_REPLICAS else ""
     command = f"`dfs setrep -R {status.replication} --retained /`"
-    return f"unless that is intended, run {first}{command}, which also covers snapshots and the trash"
+    return f"unless that is intended, run {command}, which also covers snapshots and the trash"
 
 
 def _fsck(status: GetClusterStatusReply) -> str:

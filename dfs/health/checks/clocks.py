@@ -9,7 +9,6 @@ from dfs.health.checks.nodes import ROLES
 from dfs.health.codes import Code
 from dfs.health.findings import Finding, ok, problem
 from dfs.health.observation import Observation
-from dfs.rules.feature_level import LEVEL_CLOCK_RESET
 from dfs.rules.formatting import duration_text, names_text
 
 SKEW_MAX_S: Final = 1.0  # beyond the error of the measurement
@@ -87,6 +86,5 @@ def check_cluster_time(seen: Observation) -> Iterator[Finding]:
         return
     what = f"the cluster time is {duration_text(ahead_s)} ahead of the clocks"
     why = "new files are dated in the future, and access keys expire early"
-    upgrade = "" if seen.cluster.level >= LEVEL_CLOCK_RESET else "`dfs admin finish-upgrade`, then "
-    todo = f"check that the clocks of all machines are correct, then run {upgrade}`dfs admin reset-time`"
+    todo = "check that the clocks of all machines are correct, then run `dfs admin reset-time`"
     yield problem(Code.CLUSTER_TIME_AHEAD, "cluster", what, why, todo, summary=what)

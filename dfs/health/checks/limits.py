@@ -11,12 +11,7 @@ _TEXTS: Final = {  # what is limited, the effect and the remedy
     "entries": (
         "files and directories, including old versions and the trash",
         "no file or directory can be created",
-        "delete files, and old versions with `dfs versions rm`; then run `dfs expunge`",
-    ),
-    "size": (
-        "the total size of files, including the holes of sparse files",
-        "no file can grow",
-        "run `dfs admin finish-upgrade`, which removes this limit, or delete the largest files and run `dfs expunge`",
+        "delete files, and old versions with `dfs versions rm`; then run `dfs trash empty`",
     ),
     "extents": (
         "extents",

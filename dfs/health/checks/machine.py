@@ -270,7 +270,7 @@ def _check_free_space(directory: DirectoryFacts, where: str, config: ClusterConf
     left = directory.free - config.disk_reserve
     if left < config.chunk_size:
         what = f"full: {shown}, {size_text(config.disk_reserve)} of it reserved (disk_reserve)"
-        todo = "free space with `dfs expunge` and `dfs snapshot rm`, add a disk to data_dirs, or add a chunk server"
+        todo = "free space with `dfs trash empty` and `dfs snapshot rm`, add a disk to data_dirs, or add a chunk server"
         return problem(Code.DIRECTORY_FULL, where, what, "the disk receives no new chunks", todo)
     if left < max(10 * config.chunk_size, directory.capacity // 20):
         why = "when a server fails, re-replication needs free space on the remaining servers"

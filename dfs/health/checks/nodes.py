@@ -12,10 +12,8 @@ from dfs.health.observation import Observation
 from dfs.net.probes import NodeAnswer
 from dfs.net.sockets import NameUnknown, NoRoute
 from dfs.rules.addresses import host_of, is_loopback, is_one_machine, way_to_start
-from dfs.rules.feature_level import LEVEL, LEVEL_FIRST
 from dfs.rules.formatting import count_text, names_text, shell_quote
 
-SHARED_VERSION: Final = "0.1.0"  # reported by the releases of formats 1 to 3, which differ only in their feature level
 PLAINTEXT_RISK: Final = "anyone on the network can read and change files in transit, and access keys are refused"
 ROLES: Final = {"master": "master", "chunk": "chunk server"}
 
@@ -81,40 +79,28 @@ def _check_answer(name: str, answers: Mapping[str, NodeAnswer], log_reason: str)
     return problem(code, where, what, why, todo, summary=summary, node=name)
 
 
-def node_levels(seen: Observation) -> dict[tuple[str, str], int]:
+def _node_levels(seen: Observation) -> dict[tuple[str, str], int]:
     """Return the highest feature level that each live node supports, by role and name."""
     levels = {("master", master.name): master.level for master in seen.masters}
-    # A level-1 leader does not report the feature levels of chunk servers.
-    if not any(master.role == "leader" and master.level == LEVEL_FIRST for master in seen.masters):
-        levels |= {
-            ("chunk server", server.info.name): server.level
-            for server in seen.servers
-            if server.state != "dead" and server.heartbeat_age_s >= 0
-        }
+    for server in seen.servers:
+        if server.state != "dead" and server.heartbeat_age_s >= 0:
+            levels["chunk server", server.info.name] = server.level
     return levels
-
-
-def release_text(version: str, level: int | None) -> str:
-    """Name the release of a node, given its version and the feature level that it supports, if that is known."""
-    return f"{version} (format {level})" if version == SHARED_VERSION and level else version
 
 
 def check_versions(seen: Observation) -> Iterator[Finding]:
     """Check that the pinged nodes run the same release as this client."""
-    levels = {name: level for (_, name), level in node_levels(seen).items()}
-    own = release_text(__version__, LEVEL)
     releases: dict[str, list[str]] = {}
     for name, answer in seen.pings.items():
         if answer.error is None:
-            release = own if answer.version == __version__ else release_text(answer.version, levels.get(name))
-            releases.setdefault(release, []).append(name)
-    if list(releases) == [own]:
-        yield ok("versions", names_text(releases[own]), f"all run {own}, the same as this client")
+            releases.setdefault(answer.version, []).append(name)
+    if list(releases) == [__version__]:
+        yield ok("versions", names_text(releases[__version__]), f"all run {__version__}, the same as this client")
     elif releases:
         reported = "; ".join(f"{release}: {names_text(names)}" for release, names in sorted(releases.items()))
         why = "features of the newer release are unavailable until all nodes and clients run it"
         todo = "upgrade the older nodes one at a time: followers, then the leader, then chunk servers"
-        yield problem(Code.VERSIONS_DIFFER, "nodes", f"this client is {own}, nodes are {reported}", why, todo)
+        yield problem(Code.VERSIONS_DIFFER, "nodes", f"this client is {__version__}, nodes are {reported}", why, todo)
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,7 +112,7 @@ class Upgrade:
 
     @classmethod
     def of(cls, seen: Observation, cluster_level: int) -> Upgrade:
-        levels = node_levels(seen)
+        levels = _node_levels(seen)
         newest = max([cluster_level, *levels.values()])
         return cls(newest, tuple(sorted(" ".join(node) for node, level in levels.items() if 0 < level < newest)))
 
@@ -157,7 +143,6 @@ def check_encryption(seen: Observation) -> Iterator[Finding]:
         return
     if found.plaintext_nodes:
         todo = "upgrade these nodes or copy cluster.ini to them, then restart them one at a time"
-        todo = todo if found.is_upgraded else "upgrade every node, then run `dfs admin finish-upgrade`"
         yield problem(Code.PLAINTEXT_ACCEPTED, "cluster", found.text, PLAINTEXT_RISK, todo)
     else:
         yield ok("tls", "cluster", found.text)

@@ -8,7 +8,6 @@ from dfs.health.codes import Code
 from dfs.health.findings import Finding, ok, problem, skipped
 from dfs.health.observation import Observation
 from dfs.net.messages import KeyRights, VersioningState
-from dfs.rules.feature_level import LEVEL_CONSENT
 from dfs.rules.formatting import count_text, names_text, shell_quote, size_text
 
 
@@ -49,13 +48,12 @@ def check_compliance_consent(seen: Observation) -> Iterator[Finding]:
         for it in seen.keys
         if it.rights & (KeyRights.APPEND | KeyRights.WRITE) and it.status(seen.now_ms) == "active"
     ]
-    names, steps = [it.name for it in writers if not it.rights & KeyRights.GOVERN], []
-    if not cluster.needs_compliance_consent:
-        steps.append("upgrade the masters or remove compliance_consent = no, and restart them one at a time")
-    if cluster.level < LEVEL_CONSENT:
-        steps.append("run `dfs admin finish-upgrade`")
-    if names and steps:
+    names = [it.name for it in writers if not it.rights & KeyRights.GOVERN]
+    if names and not cluster.needs_compliance_consent:
         what = f"{count_text(len(names), 'access key')} can lock files in compliance mode without your consent"
         why = "a stolen key can store data that nobody can delete until its lock ends"
-        todo = f"{'; '.join(steps)}; programs that use this mode need `dfs versions set DIR --allow-compliance DAYS`"
+        todo = (
+            "upgrade the masters or remove compliance_consent = no, and restart them one at a time; programs that use "
+            "this mode need `dfs versions set DIR --allow-compliance DAYS`"
+        )
         yield problem(Code.COMPLIANCE_UNRESTRICTED, names_text(names), what, why, todo)

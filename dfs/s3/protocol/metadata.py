@@ -5,13 +5,11 @@ import mimetypes
 from collections.abc import Mapping
 from typing import Final
 
-from dfs.client.object_metadata import record
 from dfs.client.object_metadata.record import Metadata, is_stored_header, is_valid_header, valid_headers
 from dfs.net.parts import FileStatus
 from dfs.s3.protocol.errors import S3Error
 
 HEADERS_SIZE_MAX: Final = 8 * 1024  # bytes of stored names and values; the masters hold them in memory
-PARTS_MAX: Final = record.PARTS_MAX  # the manual of release 0.5 names the limit in this module
 DEFAULT_TYPE: Final = "application/octet-stream"  # of a file without S3 metadata whose extension is unknown
 PUT_TYPE: Final = "binary/octet-stream"  # of an object that was put without a type; browsers do not render it
 _TYPES: Final = mimetypes.MimeTypes().types_map[True]  # Python's own table, so that all gateways agree

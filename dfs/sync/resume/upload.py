@@ -9,7 +9,6 @@ that is a symbolic link, or if a quota has no room for the partial file beside t
 """
 
 import contextlib
-import stat
 import threading
 import time
 from pathlib import Path
@@ -38,14 +37,13 @@ from dfs.errors import (
 )
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, NewAttributes
-from dfs.rules import acl
 from dfs.rules.partial_names import partial_file_name, upload_name
 from dfs.runtime.log import get_logger
 from dfs.sync.resume.comparison import compare
 from dfs.sync.resume.progress import RESUMABLE_SIZE_MIN, FileProgress, gaps, is_interruption
 from dfs.sync.transfer import Transfer
 
-_READ_BY_ALL: Final = stat.S_IRGRP | stat.S_IROTH
+_PRIVATE_DIRECTORY: Final = NewAttributes(mode=0o700)
 _RIGHTS: Final = m.KeyRights.READ | m.KeyRights.WRITE
 _UNUSABLE: Final = (AccessDenied, InvalidName, IsADirectory, LimitExceeded, NotADirectory, NotFound)
 
@@ -199,9 +197,9 @@ class _Attempt:
         commit = self._commit
         try:
             if self._may_save():
-                private = None if self._is_public() else NewAttributes(mode=0o600)
                 with contextlib.suppress(AlreadyExists):
-                    self._client.make_directory(self._directory, parents=commit.parents)
+                    self._client.make_directory(self._directory, parents=commit.parents, attributes=_PRIVATE_DIRECTORY)
+                private = NewAttributes(mode=0o600)
                 self._partial = self._client.put(b"", self._path, replication=commit.replication, attributes=private)
                 self._core.upload.check_quota(self._path, self._file.size * self._partial.replication)
         except QuotaExceeded:
@@ -209,16 +207,6 @@ class _Attempt:
             self._partial = None
         except (AlreadyExists, *_UNUSABLE) as error:
             log.info("put_not_resumable", path=commit.path, reason=error.message)
-
-    def _is_public(self) -> bool:
-        """Return whether anyone can read the finished file, or it has only the permissions of any new file."""
-        mode = None if self._commit.attributes is None else self._commit.attributes.mode
-        with contextlib.suppress(NotFound):
-            old = self._core.entry(self._commit.path)
-            if acl.ACCESS in dict(old.xattrs):
-                return False
-            mode = old.mode if mode is None else mode
-        return mode is None or mode & _READ_BY_ALL == _READ_BY_ALL
 
     def _save(self, stored: StoredRange) -> None:
         assert self._partial is not None, "the partial file exists"

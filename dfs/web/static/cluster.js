@@ -31,7 +31,7 @@ function health({ status, findings }) {
   const headline = { healthy: "Healthy", degraded: "Degraded", unreachable: "Unreachable" }[status.health];
   const survives = status.protection?.summary;
   const fine = status.chunk_servers?.length === 1 ? "All nodes are up. With one chunk server, only one copy of the data is kept."
-    : survives ? `All nodes are up. ${survives[0].toUpperCase()}${survives.slice(1)}.` : "All nodes are up.";
+    : survives ? `All nodes are up. ${survives}` : "All nodes are up.";
   const problems = status.problems.slice(0, OVERVIEW_ROWS_MAX).join("; ");
   const more = status.problems.length - OVERVIEW_ROWS_MAX;
   const advice = findings.slice(0, OVERVIEW_ROWS_MAX).map((finding) =>
@@ -199,7 +199,7 @@ function breakdown({ df }) {
   const versions = df.versions?.size ? `, of which ${size(df.versions.size)} in ${count(df.versions.version_count, "old version")}. See \`dfs versions\`` : "";
   const chunks = df.usage_age_s === null ? [["Chunks", Math.max(0, df.chunk_stored_size - df.parity_size - df.held_size), "Files, trash and snapshots; not surveyed yet"]] : [
     ["Files", df.live_stored_size, `${count(df.file_count, "file")}, ${size(df.live_size)} without replicas${versions}`],
-    ["Trash", df.trash_stored_size, `${count(df.trash_count, "entry", "entries")}, freed when they expire or by \`dfs expunge\`${df.snapshot_count ? ", except what snapshots hold" : ""}`],
+    ["Trash", df.trash_stored_size, `${count(df.trash_count, "entry", "entries")}, freed when they expire or by \`dfs trash empty\`${df.snapshot_count ? ", except what snapshots hold" : ""}`],
     ["Snapshots", df.snapshot_stored_size, `${count(df.snapshot_count, "snapshot")}; data shared with files is not counted. See \`dfs snapshot du\``],
     ["Dead bytes", df.dead_stored_size, "Overwritten or deleted data in partly used chunks, freed by compaction"],
   ];

@@ -295,7 +295,7 @@ def test_rm_fills_the_trash_and_undelete_and_expunge_empty_it(shell: Shell, tree
     assert shell.bytes("cat", "/doomed/cat.jpg") == BIG
     shell.ok("rm", "-q", "/doomed/cat.jpg", "/doomed/notes.txt")
     (first, second) = shell.json("trash")
-    assert shell.ok("trash", "empty", str(first["trash_id"])).startswith("released 1 trash entry, ")
+    assert shell.ok("trash", "empty", str(first["trash_id"])).startswith("deleted 1 trash entry (")
     assert shell.json("expunge") == {"entry_count": 1, "size": second["size"]}
     assert shell.ok("trash", "ls") == "the trash is empty\n"
     shell.fails(NOT_FOUND, "undelete", "/doomed/cat.jpg")

@@ -80,10 +80,10 @@ def test_tail_f_prints_everything_across_rollovers_and_a_head_server_crash(
         assert follower.poll() is None, "tail -f runs until it is interrupted"
         assert printed.read_bytes() == content
         assert len(check_exactly_once(content, [*acknowledged, Acknowledged(2, 1, 0)])) == RECORDS + 1
-        sealed = cluster.run_cli("admin", "tail", PATH)
+        sealed = cluster.run_cli("admin", "seal", PATH)
         assert sealed.returncode == 0, sealed.stderr
         assert b"sealed" in sealed.stdout
-        assert b"has no open tail" in cluster.run_cli("admin", "tail", PATH).stdout
+        assert b"has no open tail" in cluster.run_cli("admin", "seal", PATH).stdout
     finally:
         if appender is not None:
             appender.kill()

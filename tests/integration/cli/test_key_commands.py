@@ -17,7 +17,7 @@ from dfs.net.key_file import KeyFile
 from dfs.runtime.clock import SYSTEM_CLOCK, Deadline
 from dfs.testing.cluster import ClusterUnderTest
 from tests.support.in_process.cluster import MemoryCluster
-from tests.support.in_process.commands import Dfs, cluster_at_level
+from tests.support.in_process.commands import Dfs
 
 pytestmark = pytest.mark.long
 
@@ -209,12 +209,6 @@ def test_failed_write_leaves_no_usable_key(dfs: Dfs, admin: DfsClient, tmp_path:
 )
 def test_invalid_option_is_explained(dfs: Dfs, option: str, value: str, cause: str) -> None:
     assert cause in dfs.error(*create("frank", option, value))
-
-
-def test_keys_need_a_finished_upgrade(tmp_path: Path) -> None:
-    with cluster_at_level(tmp_path, 2) as cluster, cluster.client() as client:
-        client.put(b"", "/used")
-        assert "finish-upgrade" in Dfs(client).error(*create("early"))
 
 
 @pytest.mark.timeout(300)

@@ -52,17 +52,13 @@ def test_a_key_file_with_loopback_addresses_comes_with_a_warning(client, tmp_pat
     assert (result.exit_code, result.stderr) == (0, "")
 
 
-def test_df_explains_unlinked_files_on_a_terminal(client):
+def test_df_explains_unlinked_files(client):
     status = client.cluster_status()
     space = msgspec.structs.replace(status.space, unlinked_count=2)
     compaction = msgspec.structs.replace(status.compaction, usage=SpaceUsage(1, 2, 3, 4))
     status = msgspec.structs.replace(status, space=space, compaction=compaction)
     with mock.patch.object(client, "cluster_status", return_value=status):
-        piped = Dfs(client)("df").decode()
-        with mock.patch("click.testing._NamedTextIOWrapper.isatty", return_value=True):
-            shown = " ".join(Dfs(client)("df").decode().split())
-    assert "2 deleted entries, kept while open on a mount\n" in piped
-    assert "\n  in trash " in piped
+        shown = " ".join(Dfs(client)("df").decode().split())
     assert "2 deleted entries, freed after about a minute unless open on a mount" in shown
     assert "in trash" not in shown
     assert "deleted files (trash and unlinked)" in shown

@@ -140,5 +140,5 @@ def test_no_argument_causes_an_internal_error(
 
 def test_seal_prints_its_documented_json(cluster: ClusterUnderTest) -> None:
     assert cluster.run_cli("append", "--lines", "-", "/log", stdin=b"record\n").returncode == 0
-    reply = json.loads(cluster.run_cli("admin", "tail", "/log", "--json").stdout)
+    reply = json.loads(cluster.run_cli("admin", "seal", "/log", "--json").stdout)
     assert (reply["path"], reply["outcome"], reply["length"], len(reply["servers"])) == ("/log", "sealed", 7, 2)

@@ -1,6 +1,5 @@
-"""Transfers preserve names of any bytes, nanosecond times and holes, as far as the feature level allows."""
+"""Transfers preserve names of any bytes, nanosecond times and holes."""
 
-import dataclasses
 import json
 import os
 import pty
@@ -19,7 +18,7 @@ from dfs.client.local_files import SourceFile
 from dfs.client.write import sparse
 from dfs.testing.cluster import ClusterUnderTest
 from tests.support.in_process.cluster import MemoryCluster
-from tests.support.in_process.commands import Dfs, cluster_at_level
+from tests.support.in_process.commands import Dfs
 from tests.support.resuming import CountedTransfer, short_steps
 
 pytestmark = pytest.mark.long
@@ -30,12 +29,9 @@ TIME_NS = 1_234_567_890_123_456_789
 NAMES = (b"caf\xe9", b"\xff\xfe", "\U0010fee9".encode(), b"\xe9", "é".encode())
 
 
-@pytest.fixture(scope="module", params=[1, 2, 3])
-def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[MemoryCluster]:
-    with cluster_at_level(tmp_path_factory.mktemp("posix"), request.param) as cluster:
-        with cluster.client() as client:  # until its first change, a cluster reports the newest level
-            client.make_directory("/used")
-            client.delete("/used", recursive=True, skip_trash=True)
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MemoryCluster]:
+    with MemoryCluster(tmp_path_factory.mktemp("posix")) as cluster:
         yield cluster
 
 
@@ -52,11 +48,6 @@ def client(cluster: MemoryCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPat
 @pytest.fixture
 def dfs(client: DfsClient) -> Dfs:
     return Dfs(client)
-
-
-@pytest.fixture
-def level(client: DfsClient) -> int:
-    return client.cluster_status().level
 
 
 def files_below(root: str) -> dict[Path, bytes]:
@@ -123,14 +114,11 @@ def test_snapshots_and_headers_accept_any_bytes(dfs: Dfs) -> None:
     dfs("snapshot", "rm", "/d", name)
 
 
-def test_link_targets_keep_their_bytes(dfs: Dfs, level: int, tree: dict[Path, bytes]) -> None:
-    if level < 2:
-        pytest.skip("feature level 1 has no symbolic links")
+def test_link_targets_keep_their_bytes(dfs: Dfs, tree: dict[Path, bytes]) -> None:
     dfs("put", "-r", "tree", "/")
     for number, name in enumerate(NAMES):
         dfs("ln", "-s", os.fsdecode(name + b"/" + name), f"/tree/link{number}")
-        if level > 2:  # earlier, the masters cannot resolve such a target
-            assert dfs("cat", f"/tree/link{number}") == name * 2
+        assert dfs("cat", f"/tree/link{number}") == name * 2
         assert b" -> %s/%s\n" % (name, name) in dfs("ls", "-l", "/tree")
     dfs("get", "-r", "/tree", "got")
     for number, name in enumerate(NAMES):
@@ -148,20 +136,10 @@ def test_terminal_gets_octal_escapes(tmp_path: Path) -> None:
             assert screen.readline() == b"caf\\351\r\n"
 
 
-def test_download_keeps_a_name_that_is_too_long_before_the_upgrade(
-    dfs: Dfs, level: int, tree: dict[Path, bytes]
-) -> None:
-    dfs("sync", "tree", "dfs:/tree")
-    extra = Path("tree", os.fsdecode(b"\xe9" * 100))
-    extra.touch()
-    dfs("sync", "--delete", "dfs:/tree", "tree")
-    assert extra.exists() == (level < 3)
-
-
 # --- times
 
 
-def test_times_keep_the_resolution_of_the_feature_level(dfs: Dfs, client: DfsClient, level: int) -> None:
+def test_times_keep_their_nanoseconds(dfs: Dfs, client: DfsClient) -> None:
     Path("tree").mkdir()
     Path("tree/small").write_bytes(b"1")
     Path("tree/large").write_bytes(b"1" * (MIB + 1))
@@ -169,7 +147,6 @@ def test_times_keep_the_resolution_of_the_feature_level(dfs: Dfs, client: DfsCli
         os.utime(name, ns=(0, TIME_NS))
     if Path("tree").stat().st_mtime_ns != TIME_NS:
         pytest.skip("the local file system does not store nanoseconds")
-    expected = TIME_NS - TIME_NS % {1: 10**6, 2: 1000, 3: 1}[level]
     dfs("put", "-r", "--preserve", "tree", "/put")
     dfs("get", "-rp", "/put", "got")
     dfs("sync", "-a", "tree", "dfs:/synced")
@@ -177,18 +154,15 @@ def test_times_keep_the_resolution_of_the_feature_level(dfs: Dfs, client: DfsCli
     dfs("put", "-r", "tree", "/undated")
     dfs("sync", "-c", "tree", "dfs:/undated")
     for name in ("small", "large"):
-        assert Path("got", name).stat().st_mtime_ns == Path("back", name).stat().st_mtime_ns == expected
-        assert dfs("stat", "-c", "%J", f"/undated/{name}") == b"%d\n" % expected
+        assert Path("got", name).stat().st_mtime_ns == Path("back", name).stat().st_mtime_ns == TIME_NS
+        assert dfs("stat", "-c", "%J", f"/undated/{name}") == b"%d\n" % TIME_NS
     with short_steps():
         dfs("sync", "tree", "dfs:/parts")
-    assert client.stat("/parts/large").mtime_ns == expected
-    if level > 1:
-        assert (
-            Path("back").stat().st_mtime_ns == json.loads(dfs("stat", "--json", "/synced"))[0]["mtime_ns"] == expected
-        )
-        ctime_us = client.stat("/synced").ctime_us
-        dfs("sync", "-a", "tree", "dfs:/synced")
-        assert client.stat("/synced").ctime_us == ctime_us, "a second sync changes nothing"
+    assert client.stat("/parts/large").mtime_ns == TIME_NS
+    assert Path("back").stat().st_mtime_ns == json.loads(dfs("stat", "--json", "/synced"))[0]["mtime_ns"] == TIME_NS
+    ctime_us = client.stat("/synced").ctime_us
+    dfs("sync", "-a", "tree", "dfs:/synced")
+    assert client.stat("/synced").ctime_us == ctime_us, "a second sync changes nothing"
 
 
 # --- holes
@@ -212,7 +186,7 @@ def stored_bytes(client: DfsClient, path: str) -> int:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_put_and_get_keep_holes(client: DfsClient, level: int, seed: int) -> None:
+def test_put_and_get_keep_holes(client: DfsClient, seed: int) -> None:
     rng, size = random.Random(seed), 8 * MIB + seed
     ranges = [(rng.randrange(size - 400_000), rng.choice((1, 5000, 400_000))) for _ in range(seed)]
     data = write_sparse(Path("image"), size, [*ranges, *[(0, 1), (size - 1, 1)][: seed % 3]])
@@ -221,18 +195,11 @@ def test_put_and_get_keep_holes(client: DfsClient, level: int, seed: int) -> Non
     client.get("/image", "got")
     assert sum(progress) == size
     assert Path("got").read_bytes() == data
-    if level == 1:
-        assert stored_bytes(client, "/image") == size
-    else:
-        assert stored_bytes(client, "/image") < 3 * MIB
-        assert Path("got").stat().st_blocks * 512 < 3 * MIB
+    assert stored_bytes(client, "/image") < 3 * MIB
+    assert Path("got").stat().st_blocks * 512 < 3 * MIB
 
 
-def test_trees_parts_appends_and_compaction_keep_holes(
-    dfs: Dfs, client: DfsClient, cluster: MemoryCluster, level: int
-) -> None:
-    if level < 2:
-        pytest.skip("feature level 1 has no holes")
+def test_trees_parts_appends_and_compaction_keep_holes(dfs: Dfs, client: DfsClient) -> None:
     Path("tree").mkdir()
     source = Path("tree/image")
     data = write_sparse(source, 12 * MIB, [(MIB, 10), (4 * MIB - 5, 10), (11 * MIB, 10)])
@@ -252,17 +219,15 @@ def test_trees_parts_appends_and_compaction_keep_holes(
     assert stored_bytes(client, "/put/image") < 3 * MIB, "only holes below 2 MiB are filled"
 
     dfs("put", "--no-sparse", str(source), "/dense")
-    with DfsClient(dataclasses.replace(cluster.access(), old_clients=True)) as compatible:
-        compatible.put(source, "/compatible")
-    assert stored_bytes(client, "/dense") == stored_bytes(client, "/compatible") == len(data)
+    assert stored_bytes(client, "/dense") == len(data)
 
 
-def test_only_the_largest_holes_are_kept(client: DfsClient, level: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_the_largest_holes_are_kept(client: DfsClient, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sparse, "HOLES_MAX", 2)
     data = write_sparse(Path("image"), 64 * BLOCK, [(number * BLOCK, BLOCK) for number in (0, 3, 20, 24, 28, 63)])
     client.put("image", "/image")
     assert client.read_file("/image")[1] == data
-    assert stored_bytes(client, "/image") == (64 if level == 1 else 64 - 16 - 34) * BLOCK
+    assert stored_bytes(client, "/image") == (64 - 16 - 34) * BLOCK
 
 
 def test_file_is_stored_whole_if_holes_cannot_be_queried(client: DfsClient, monkeypatch: pytest.MonkeyPatch) -> None:

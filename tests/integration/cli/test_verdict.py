@@ -8,12 +8,12 @@ from unittest.mock import Mock
 import pytest
 
 from dfs.client import ClusterAccess, DfsClient
-from dfs.errors import AccessDenied, NoQuorum, ReadOnly, Unsupported
+from dfs.errors import AccessDenied, NoQuorum, ReadOnly
 from dfs.health.observation import Observation
 from dfs.master.files.schedules import Failure
 from dfs.master.metrics import findings_family
 from tests.support.in_process.cluster import MemoryCluster
-from tests.support.in_process.commands import Dfs, cluster_at_level
+from tests.support.in_process.commands import Dfs
 
 pytestmark = pytest.mark.long
 
@@ -62,7 +62,7 @@ def test_all_commands_and_the_metrics_name_a_master_whose_disk_hangs(cluster, ad
 
 def test_one_copy_is_named_with_its_remedy_and_changes_no_exit_code(admin):
     dfs = Dfs(admin)
-    assert b"protection: all data survives the loss of 2 servers" in dfs("status")
+    assert re.search("protection: .*All data survives .* of 2 servers", unwrapped(dfs("status").decode()))
     admin.put(bytes(100_000), "/data/single", replication=1)
     verdict, note, *_ = dfs("status").decode().splitlines()
     assert (verdict, "only one copy" in note, "dfs setrep -R 3" in note) == ("healthy", True, True)
@@ -107,20 +107,6 @@ def test_setrep_waits_for_the_replicas_of_snapshots(admin, monkeypatch, path):
     assert "waiting" in Dfs(admin).error("setrep", "-R", "--retained", "--wait", "3", path)
 
 
-def test_remedy_begins_with_the_upgrade_below_level_6(tmp_path):
-    with cluster_at_level(tmp_path, 5) as cluster, cluster.client() as admin:
-        admin.make_directory("/data")
-        keep_single_copies(admin)
-        admin.set_replication("/", 3, recursive=True)
-        assert "`dfs admin finish-upgrade`, then `dfs setrep -R 3 --retained /`" in unwrapped(
-            Dfs(admin)("status").decode()
-        )
-        with pytest.raises(Unsupported, match="finish-upgrade"):
-            admin.set_replication("/", 3, recursive=True, retained=True)
-        with pytest.raises(ReadOnly):
-            admin.set_replication("/data/.snapshot/s/old", 3)
-
-
 def test_a_key_changes_the_factor_of_live_files_only(admin):
     keep_single_copies(admin)
     with admin.as_key(admin.keys.create("alice", "/data", "read,list,write,append")) as client:
@@ -139,7 +125,7 @@ def test_a_key_is_told_what_was_not_checked(admin, tmp_path, rights):
         dfs = Dfs(client)
         text, status, df = dfs("status").decode(), json.loads(dfs("status", "--json")), json.loads(dfs("df", "--json"))
         assert b"garbage" not in dfs("df")
-    assert text.startswith("healthy\n(not checked with an access key: the protection of the data")
+    assert text.startswith("healthy (not checked with an access key: the protection of the data")
     assert ("missing" in text, "1 file" in text) == (False, "list" in rights)
     assert ("snapshot schedules" in status["unchecked"]) == ("list" not in rights)
     withheld = (

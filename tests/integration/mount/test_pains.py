@@ -35,7 +35,7 @@ def test_stopping_the_cluster_reports_its_mounts(pair: MountPair) -> None:
     config.write_text(text.replace("name = dfs", f"name = {pair.cluster.access().cluster}"), "utf-8")
     said = pair.dfs("--config", str(config), "down").splitlines()
     for folder in (pair.first, pair.second):  # other tests may have mounted clusters of this name
-        assert f"still mounted: {folder} (to unmount: dfs umount {folder})" in said
+        assert f"still mounted: {folder} (if it belongs to this cluster: dfs umount {folder})" in said
     config.write_text(text.replace("name = dfs", "name = another"), "utf-8")
     assert "mounted" not in pair.dfs("--config", str(config), "down")
 

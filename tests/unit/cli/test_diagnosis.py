@@ -6,6 +6,7 @@ import io
 import json
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -23,6 +24,12 @@ from dfs.testing.memory_client import MemoryClient, healthy_status
 
 Run = Callable[..., Result]
 NO_SPACE = SpaceStatus(0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0)
+
+
+@pytest.fixture(autouse=True)
+def without_keys_and_buckets(client: MemoryClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(client, "keys", SimpleNamespace(list=list), raising=False)
+    monkeypatch.setattr("dfs.cli.cluster.doctor.survey_settings", lambda _: [])
 
 
 def kill(client: MemoryClient, name: str, age_s: float) -> None:

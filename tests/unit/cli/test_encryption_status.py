@@ -3,11 +3,9 @@
 import json
 from collections.abc import Callable
 
-import msgspec
 from click.testing import Result
 
 from dfs.errors import ConnectionFailed
-from dfs.master.state.levels import LEVEL_TLS
 from dfs.net.messages import TransportStatus
 from dfs.testing.memory_client import MemoryClient
 
@@ -15,8 +13,8 @@ Run = Callable[..., Result]
 ENCRYPTED = TransportStatus(True, False, ((0, b""),), 0, ())
 
 
-def encrypt_all_but(client: MemoryClient, *plaintext: str, level: int = LEVEL_TLS) -> None:
-    reply = client.status_reply = msgspec.structs.replace(client.cluster_status(), level=level)
+def encrypt_all_but(client: MemoryClient, *plaintext: str) -> None:
+    reply = client.cluster_status()
     names = [*client.access.masters, "m1", "m2", "m3", *(server.info.name for server in reply.servers)]
     client.inspection.transports = {name: ENCRYPTED for name in names if name not in plaintext}
 
@@ -29,8 +27,6 @@ def test_status_says_whether_any_node_accepts_plaintext(client: MemoryClient, ru
     client.inspection.transports = {**client.inspection.transports, "c2": ConnectionFailed("refused")}
     found = json.loads(run("status", "--json").output)["encryption"]
     assert found == {"accepts_plaintext": None, "plaintext_nodes": [], "unknown_nodes": ["c2"]}
-    encrypt_all_but(client, level=LEVEL_TLS - 1)
-    assert "all nodes accept plaintext below feature level 3" in run("status").output
 
 
 def test_key_is_not_created_while_a_remote_node_accepts_plaintext(client: MemoryClient, run: Run) -> None:

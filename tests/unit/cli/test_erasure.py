@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from dfs.admin.local.health import pending_healing
 from dfs.cli.cluster.explanation import Facts, explain_chunk
 from dfs.client.api.erasure import Erasure
-from dfs.errors import InvalidArgument, Unsupported
+from dfs.errors import InvalidArgument
 from dfs.health.fsck import classify_chunk
 from dfs.net import messages as m
 from dfs.net import parts as p
@@ -175,14 +175,8 @@ def test_unset_estimates_the_space_for_replicas(client, run):
     assert "`dfs erasure set /a 4+2 --after 0s`" in result.stderr
 
 
-def test_older_masters_and_invalid_delays_give_clear_errors():
-    def refuse(*_):
-        raise Unsupported("unknown message type")
-
-    erasure = Erasure(SimpleNamespace(call=refuse), SimpleNamespace(call=refuse), 1.0)
-    for call in (erasure.list, lambda: erasure.set("/a", "4+2"), lambda: erasure.unset("/a")):
-        with pytest.raises(Unsupported, match="erasure coding needs feature level 4"):
-            call()
+def test_invalid_delays_are_refused():
+    erasure = Erasure(SimpleNamespace(), SimpleNamespace(), 1.0)
     for after_s in (-1, float("nan"), float("inf")):
         with pytest.raises(InvalidArgument):
             erasure.set("/a", "4+2", after_s=after_s)
@@ -200,4 +194,4 @@ def test_setrep_waits_for_the_losses_and_not_for_the_replicas_of_a_member(client
 def test_rm_says_that_coded_space_is_freed_later(client, run):
     client.status_reply = replace(client.cluster_status(), erasure=HEALTHY)
     run("put", "-", "/f", stdin=b"x")
-    assert "later for erasure-coded data" in run("rm", "--skip-trash", "/f").output
+    assert "erasure-coded data is freed later" in run("rm", "--skip-trash", "/f").output

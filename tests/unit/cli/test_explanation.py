@@ -148,7 +148,7 @@ def test_blocked_repair_names_the_full_server_and_the_trash() -> None:
     space = msgspec.structs.replace(known.status.space, trash_size=70 * MIB)
     known = Facts(msgspec.structs.replace(known.status, space=space), known.report)
     text = " ".join(explain_text(known, verdict(known, 1, 2, 3)).split())
-    assert "c4 is full, and deleted data takes space: the trash holds 70.0 MiB, which `dfs expunge`" in text
+    assert "c4 is full, and deleted data takes space: the trash holds 70.0 MiB, which `dfs trash empty`" in text
 
 
 @pytest.mark.parametrize("case", NEXT)

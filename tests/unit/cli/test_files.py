@@ -58,7 +58,7 @@ def test_rm_prints_the_trash_expiry(client: MemoryClient, run: Run) -> None:
     client.put(io.BytesIO(b"12345"), "/g")
     assert run("rm", "-skipTrash", "/g").output == "removed /g: 5 B released\n", "the removal itself has succeeded"
     client.inspection.failure = None
-    assert run("rm", "-skipTrash", "/f").output == "removed /f: 5 B released, space is freed in about 10m00s\n"
+    assert run("rm", "-skipTrash", "/f").output == "removed /f: 5 B released; the space is freed in about 10m00s\n"
     assert run("undelete", "/f").exit_code == 3
 
 
@@ -66,7 +66,7 @@ def test_rm_says_that_a_newer_copy_of_the_metadata_keeps_the_space(client: Memor
     client.put(io.BytesIO(b"12345"), "/f")
     backup = BackupStatus("ok", newer_copies=(NewerCopy("backup 7-ab", 7),))
     client.status_reply = structs.replace(client.cluster_status(), backup=backup)
-    assert run("rm", "-skipTrash", "/f").output.endswith("kept for a newer copy of the metadata (see `dfs status`)\n")
+    assert run("rm", "-skipTrash", "/f").output.endswith("kept for a newer copy of the metadata; see `dfs status`\n")
 
 
 def test_rm_of_a_directory_needs_the_recursive_option(client: MemoryClient, run: Run) -> None:
@@ -114,12 +114,12 @@ def test_cp_refuses_to_merge_the_contents_of_a_directory(client: MemoryClient, r
     assert sorted(client.nodes) == ["/", "/d", "/d/f", "/new", "/new/f"]
 
 
-def test_cp_r_of_the_contents_of_a_directory_makes_a_subdirectory_and_warns(client: MemoryClient, run: Run) -> None:
+def test_cp_r_of_the_contents_of_a_directory_into_an_existing_one_is_refused(client: MemoryClient, run: Run) -> None:
     client.put(io.BytesIO(b"1"), "/d/f", parents=True)
     client.make_directory("/existing")
     done = run("cp", "-r", "/d/.", "/existing")
-    assert (done.exit_code, "warning: cannot merge '/d/.'" in done.stderr) == (0, True)
-    assert content(client, "/existing/d/f") == b"1"
+    assert (done.exit_code, "cannot merge '/d/.'" in done.stderr) == (1, True)
+    assert not list(client.list("/existing"))
 
 
 def test_cp_and_mv_go_into_an_existing_directory(client: MemoryClient, run: Run) -> None:
@@ -321,18 +321,11 @@ def test_trash_is_listed_restored_by_id_and_emptied(client: MemoryClient, run: R
     assert run("trash", "ls", "/e").output == "nothing from /e is in the trash\n"
     assert run("undelete", "--id", "1", "/d/f").exit_code == 0
     assert content(client, "/d/f") == b"first"
-    assert run("expunge").output == "released 1 trash entry, 7 B, space is freed in about 10m00s\n"
+    assert run("expunge").output == "deleted 1 trash entry (7 B)\nthe space is freed in about 10m00s\n"
     assert run("trash", "ls").output == "the trash is empty\n"
     missing = run("trash", "empty", "77")
     assert missing.exit_code == 3
     assert missing.stderr.startswith("dfs: trash empty: the trash has no entry 77")
-
-
-def test_emptying_the_trash_prints_one_sentence_per_line_on_a_terminal(client, run, monkeypatch):
-    client.put(io.BytesIO(b"content"), "/f")
-    client.delete("/f")
-    monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda _: True)
-    assert run("trash", "empty").output == "deleted 1 trash entry (7 B)\nthe space is freed in about 10m00s\n"
 
 
 def test_file_deleted_with_its_directory_is_found_in_the_trash(client: MemoryClient, run: Run) -> None:
@@ -377,12 +370,7 @@ def test_du_honours_max_depth(client: MemoryClient, run: Run) -> None:
     assert run("du", "-c", "-d", "2", "/d", "/e").output.splitlines()[-1].split() == ["5", "15", "total"]
 
 
-@pytest.mark.parametrize(
-    "words", ["seal /log --discard", "seal --give-up /log", "tail --give-up /log", "tail --discard /log"]
-)
-def test_open_tail_is_sealed_or_discarded_under_both_command_names(
-    client: MemoryClient, run: Run, monkeypatch: pytest.MonkeyPatch, words: str
-) -> None:
+def test_open_tail_is_discarded(client: MemoryClient, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     asked: list[tuple[str, dict[str, bool]]] = []
 
     def end_tail(path: str, **options: bool) -> EndTailReply:
@@ -390,16 +378,9 @@ def test_open_tail_is_sealed_or_discarded_under_both_command_names(
         return EndTailReply("given_up", 0, 0, ("c1", "c2"))
 
     monkeypatch.setattr(client, "servers", SimpleNamespace(end_tail=end_tail), raising=False)
-    result = run("admin", *words.split())
+    result = run("admin", "seal", "/log", "--discard")
     assert result.output.startswith("/log: discarded an unknown number of bytes appended on c1, c2;")
     assert asked == [("/log", {"gives_up": True, "is_forced": False})]
-
-
-def test_alias_of_seal_is_not_listed(run: Run) -> None:
-    listing = run("admin", "--help").output
-    assert "  seal " in listing
-    assert "  tail " not in listing
-    assert "--give-up" not in run("admin", "seal", "--help").output
     assert run("admin", "seal", "/log", "--force").exit_code == 2
 
 

@@ -22,6 +22,7 @@ from dfs.mount import device
 from dfs.mount.device import Mount
 from dfs.net.messages import BackupFile, BackupStatus, KeptBackup, NewerCopy
 from dfs.net.parts import DiskReport, MasterStatus, ServerStatus
+from dfs.rules.feature_level import LEVEL
 from dfs.testing.memory_client import MemoryClient
 
 Run = Callable[..., Result]
@@ -107,25 +108,18 @@ def test_chunk_server_clocks_are_compared_with_the_majority(
 
 def test_unfinished_upgrade_is_a_note(client: MemoryClient, run: Run) -> None:
     def upgraded(server: ServerStatus) -> ServerStatus:
-        return msgspec.structs.replace(server, level=2)
+        return msgspec.structs.replace(server, level=LEVEL + 1)
 
-    change_masters(client, level=(2, 1, 2))
+    change_masters(client, level=(LEVEL + 1, LEVEL, LEVEL + 1))
     change_cluster(client, lambda server: server if server.info.name == "c3" else upgraded(server))
     result = run("status")
     assert result.exit_code == 0
     assert "upgrade: chunk server c3, master m2 run an older version; upgrade every node\n" in result.output
-    change_masters(client, level=2)
+    change_masters(client, level=LEVEL + 1)
     change_cluster(client, upgraded)
     assert "upgrade: not finished: run `dfs admin finish-upgrade`\n" in run("status").output
-    change_cluster(client, level=2)
+    change_cluster(client, level=LEVEL + 1)
     assert "upgrade" not in run("status").output
-
-
-def test_chunk_servers_are_not_called_old_by_an_old_leader(client: MemoryClient, run: Run) -> None:
-    """A format 1 master does not forward the feature levels of chunk servers."""
-    change_masters(client, level=(1, 2, 2))
-    change_cluster(client, lambda server: msgspec.structs.replace(server, level=1))
-    assert "upgrade: master m1 runs an older version; upgrade every node\n" in run("status").output
 
 
 def test_new_cluster_is_up_once_its_feature_level_is_set(client: MemoryClient) -> None:
@@ -218,18 +212,14 @@ def test_a_full_cluster_is_not_healthy(client: MemoryClient, run: Run) -> None:
     assert check_started(CONFIG, cast(DfsClient, client), 0.0)[0].startswith("full")
 
 
-def test_df_and_expunge_mention_a_full_cluster_on_a_terminal(
-    client: MemoryClient, run: Run, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_df_and_trash_empty_mention_a_full_cluster(client: MemoryClient, run: Run) -> None:
     reply = client.cluster_status()
     servers = tuple(msgspec.structs.replace(server, free=1) for server in reply.servers)
     client.status_reply = msgspec.structs.replace(reply, servers=servers)
-    for is_terminal in (False, True):
-        monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda _, answer=is_terminal: answer)
-        client.put(io.BytesIO(b"12345"), "/f")
-        client.delete("/f")
-        assert ("cluster is full" in run("df").output) is is_terminal
-        assert ("freed early" in run("expunge").output) is is_terminal
+    client.put(io.BytesIO(b"12345"), "/f")
+    client.delete("/f")
+    assert "cluster is full" in run("df").output
+    assert "freed early" in run("trash", "empty").output
 
 
 def test_never_started_server_is_a_note(client: MemoryClient, run: Run, tmp_path: Path) -> None:
@@ -247,10 +237,10 @@ def test_down_lists_only_the_users_own_mounts(run: Run, tmp_path: Path, monkeypa
     found = [("own", "dfs:/a", 1000), ("a neighbour's", "dfs:/", 1001), ("other", "another:/", 1000)]
     monkeypatch.setattr(device, "mounts", lambda: [Mount(Path("/", n), source, "1", "", u) for n, source, u in found])
     monkeypatch.setattr("os.geteuid", lambda: 1000)
-    assert run("down").output.splitlines()[1:] == ["still mounted: /own (to unmount: dfs umount /own)"]
-    monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda _: True)
-    assert "resume after `dfs up`" in run("down").output
-    assert "/own (if it belongs to this cluster: dfs umount /own)" in run("down").output
+    assert run("down").output.splitlines()[1:] == [
+        "still mounted: /own (if it belongs to this cluster: dfs umount /own)",
+        "mounts that you keep will resume after `dfs up`",
+    ]
 
 
 # --- daemons that refuse to run -----------------------------------------------------------------------

@@ -142,7 +142,6 @@ def test_every_example_belongs_to_a_command():
     ("line", "code", "text"),
     [
         ("ll --help", 0, "dfs ls -lht"),
-        ("admin tail --help", 0, "dfs admin seal /"),
         ("help mount", 0, "Usage: dfs mount"),
         ("help mirror", 0, "Usage: dfs snapshot pull"),
         ("help mirror", 0, "alias of `dfs sync`"),

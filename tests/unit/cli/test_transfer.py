@@ -151,7 +151,7 @@ def test_disk_full_error_reports_the_trash_size(client: MemoryClient, run: Run, 
     assert "expunge" not in run("put", "f", "/").stderr
     client.put(io.BytesIO(b"12345"), "/old")
     run("rm", "/old")
-    assert "the trash holds 5 B: `dfs expunge`" in run("put", "f", "/").stderr
+    assert "the trash holds 5 B: `dfs trash empty`" in run("put", "f", "/").stderr
 
 
 def test_put_recursive_reports_each_failure_and_continues(client: MemoryClient, run: Run, tree: Path) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from click.testing import Result
 
-from dfs.errors import DfsError, NoQuorum, ProtocolError, Unsupported
+from dfs.errors import DfsError, NoQuorum
 from dfs.net.messages import FinishUpgradeReply
 from dfs.testing.memory_client import MemoryClient
 
@@ -104,11 +104,6 @@ def test_json_has_the_same_facts(admin: Admin, run: Run) -> None:
     }
 
 
-@pytest.mark.parametrize("error", [Unsupported("no such message"), ProtocolError("no such message")])
-def test_old_leader_is_distinguished_from_an_unreachable_one(admin: Admin, run: Run, error: DfsError) -> None:
-    admin.error = error
-    result = run("admin", "finish-upgrade")
-    assert result.exit_code == 1
-    assert "the leader runs an older version" in result.output
+def test_a_cluster_without_a_leader_is_reported_as_unreachable(admin: Admin, run: Run) -> None:
     admin.error = NoQuorum("no master leads")
     assert run("admin", "finish-upgrade").exit_code == 4

@@ -283,14 +283,13 @@ def test_command_finds_a_directory_whose_files_were_deleted_one_at_a_time(client
     assert content(client, f"{home}/d/f") == b"x"
 
 
-def test_snapshot_ls_gives_scripts_no_snapshot_of_an_ancestor(client, home):
+def test_snapshot_ls_shows_the_versions_in_the_snapshots_of_an_ancestor(client, home):
     docs = f"{home}/docs"
     put(client, f"{docs}/f", b"old")
     client.snapshots.create(home, "monday")
     for path in (docs, f"{docs}/f"):
         result = run(client, "snapshot", "ls", path)
-        assert result.stdout == "there are no snapshots\n"
-        assert f"is in snapshot monday of {home}" in result.stderr
+        assert f"{home}/.snapshot/monday/docs" in result.stdout
         assert json.loads(run(client, "snapshot", "ls", "--json", path).stdout) == []
     client.snapshots.create(docs, "own")
     result = run(client, "snapshot", "ls", docs)

@@ -635,13 +635,6 @@ def test_delay_of_a_heartbeat_is_not_clock_skew() -> None:
     assert list(clocks.check_clocks(Observation(cluster=status(delayed)))) == []
 
 
-def test_releases_with_the_same_version_number_are_told_apart() -> None:
-    masters = [msgspec.structs.replace(master(f"m{n}", "follower" if n < 3 else "leader"), level=n) for n in (1, 2, 3)]
-    pings = nodes(*(answer(it.name, version="0.1.0") for it in masters), answer("c1"))
-    (found,) = node_checks.check_versions(Observation(masters, pings=pings))
-    assert found.what.endswith(f"0.1.0 (format 1): m1; 0.1.0 (format 2): m2; 0.1.0 (format 3): m3; {__version__}: c1")
-
-
 def test_unexpected_errors_are_reported() -> None:
     odd = msgspec.structs.replace(chunk_server(1), unexpected_count=3)
     assert problems(diagnose_cluster(status(odd), report(), None)) == [

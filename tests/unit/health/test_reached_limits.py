@@ -5,12 +5,9 @@ from click.testing import CliRunner
 from dfs.cli.context import Cli
 from dfs.cli.group import cli
 from dfs.master.state.clients.sessions import IDLE_KEPT_MS, SessionTable
-from dfs.master.state.commands import RaiseLevel
-from dfs.master.state.levels import LEVEL_VERSIONS
 from dfs.master.state.queries import limits
 from dfs.net import messages as m
-from dfs.net.parts import SIZE_TOTAL_MAX, NewExtent
-from dfs.rules.feature_level import LEVEL
+from dfs.net.parts import NewExtent
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.in_process.keys import World
 from tests.support.in_process.single_master import Master
@@ -24,7 +21,7 @@ def test_status_names_the_limit_and_the_remedy(tmp_path, monkeypatch):
     text = " ".join(result.output.split())
     assert result.exit_code
     assert "limit on files and directories" in text
-    assert "dfs expunge" in text
+    assert "dfs trash empty" in text
 
 
 def test_a_key_learns_why_its_writes_fail(monkeypatch):
@@ -35,12 +32,11 @@ def test_a_key_learns_why_its_writes_fail(monkeypatch):
 
 def test_a_limit_is_reported_only_while_it_applies(monkeypatch):
     monkeypatch.setattr(limits, "EXTENTS_TOTAL_MAX", 100)
-    master = Master(LEVEL_VERSIONS)
+    master = Master()
     parts = master.state.parts
     parts.sessions = SessionTable(1)
     assert limits.reached_limits(parts, master.now_ms) == ()
     master.do(m.CommitFile, "/f", master.content(1)[0], (NewExtent(0, 0, 1),) * 99, 1)
-    master.do(m.Truncate, "/f", SIZE_TOTAL_MAX - 2)
-    assert limits.reached_limits(parts, master.now_ms) == ("size", "extents", "sessions")
-    master.apply(RaiseLevel(LEVEL))
+    master.do(m.Truncate, "/f", 1000)
+    assert limits.reached_limits(parts, master.now_ms) == ("extents", "sessions")
     assert limits.reached_limits(parts, master.now_ms + IDLE_KEPT_MS) == ("extents",)

@@ -123,14 +123,11 @@ def test_what_a_pull_lacks_is_listed_until_the_failover(sites, run):
     assert "1 entry is missing or out of date: 'big\\n'" in run(sites.target, f"dfs snapshot promote {root}").stderr
 
 
-def test_a_mirror_that_follows_its_source_backwards_says_so(sites, run, monkeypatch):
+def test_a_mirror_that_follows_its_source_backwards_says_so(sites, run):
     root, pull = sites.root, f"dfs snapshot pull --from k {sites.root} {sites.root}"
     run(sites.source, f"dfs key create backwards --path {root} --rights read,list --output k")
     older = sites.source.snapshots.create(root, "older")
     wait_until(lambda: sites.source.touch(f"{root}/f").mtime_ms > older.created_ms, WAIT_S, "the clock advances")
     sites.source.snapshots.remove(root, newer := sites.mirror().snapshot)
     assert f"no longer has snapshot {newer}" in run(sites.target, pull).stderr
-    with monkeypatch.context() as patched:
-        patched.setattr("dfs.mirror.site.Site.takes_notes", False)
-        assert "the upgrade of both clusters" in run(sites.target, pull).stderr
     assert f"dfs snapshot restore {root} {newer}" in run(sites.target, f"dfs snapshot promote {root}").stderr

@@ -135,5 +135,5 @@ def test_hard_links_cost_the_masters_linear_time(sites, monkeypatch):
 def test_a_file_with_the_most_hard_links_takes_few_batches():
     links = (-1, m.LINKS_MAX), (2, m.LINKS_MAX)
     items = [Item(m.PulledChange(m.PullAction.LINK, "a", "b"), "a", links)] * m.LINKS_MAX
-    transfer = SimpleNamespace(divider=SimpleNamespace(batch_size=1), target=SimpleNamespace(takes_notes=True))
+    transfer = SimpleNamespace(divider=SimpleNamespace(batch_size=1))
     assert len([*Transfer._batches(transfer, items)]) == 4

@@ -19,12 +19,10 @@ from dfs.net import messages as m
 from tests.differential.differences import seeds
 from tests.support.in_process.mirror import (
     Killed,
-    Sites,
     change_randomly,
     change_versions_randomly,
     picture,
     refused_files,
-    start_cluster,
     versioning_of,
     versions_in,
 )
@@ -106,21 +104,6 @@ def test_each_pull_and_a_failover_have_the_versions_of_the_source(sites, seed, m
     assert local_count or (versioning_of(target, root), versions_in(target, root)) == pulled
     assert not any(it.is_mirrored for it in target.versioning.list(root))
     assert not [record for record in caplog.records if record.name.startswith("dfs.mirror")]
-
-
-def test_clusters_at_level_4_are_mirrored_without_the_later_fields(tmp_path_factory, monkeypatch, caplog):
-    monkeypatch.setattr("dfs.master.admin.upgrade.LEVEL", 4)
-    with (
-        start_cluster(tmp_path_factory) as one,
-        start_cluster(tmp_path_factory) as other,
-        one.client() as source,
-        other.client() as target,
-    ):
-        sites = Sites(source, target, "/m")
-        target.touch("/used")  # a new cluster reports the newest level
-        test_each_pull_equals_its_source(sites, 0, monkeypatch, caplog)
-        assert (other.masters[0].state.level, sites.mirror().notices_losses) == (4, False)
-        other.masters[0].state.check_invariants()
 
 
 @pytest.mark.parametrize("seed", SEEDS)

@@ -197,15 +197,6 @@ def test_verification_goes_on_after_a_file_that_the_source_has_lost(sites):
         sites.pull(verify=True)
 
 
-def test_a_target_that_cannot_record_an_omission_fails_the_pull(sites, monkeypatch):
-    monkeypatch.setattr(Site, "takes_notes", False)
-    sites.source.put(b"x", f"{sites.root}/f")
-    sites.snapshot()
-    with sites.damaged("f"), pytest.raises(errors.ChunkCorrupt, match="cannot pull 'f': damaged"):
-        sites.pull()
-    assert sites.names() == [m.PULL_PROGRESS]
-
-
 @pytest.mark.parametrize("is_base_expired", [False, True])
 def test_an_intact_copy_outlasts_the_renaming_of_its_damaged_original(sites, is_base_expired):
     source, root = sites.source, sites.root

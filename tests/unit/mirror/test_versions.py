@@ -19,7 +19,7 @@ from dfs.net import messages as m
 from dfs.net.attributes import XATTRS_SIZE_MAX
 from dfs.net.parts import TIME_MS_MAX
 from dfs.net.stamps import HISTORY, STAMP_XATTR, LockMode, Stamp, entry_name, version_path
-from tests.support.in_process.mirror import Killed, start_cluster, versioning_of, versions_in
+from tests.support.in_process.mirror import Killed, versioning_of, versions_in
 
 ENABLED = m.VersioningState.ENABLED
 COMPLIANCE = m.DefaultRetention(LockMode.COMPLIANCE, days=1)
@@ -282,26 +282,7 @@ def test_a_mirror_of_a_subdirectory_says_that_it_omits_versions(sites):
     assert (result.differences, b"".join(sites.target.read(f"{sites.root}/f"))) == ((), b"current")
 
 
-def test_a_target_at_level_5_gets_the_versions_after_its_upgrade(sites, tmp_path_factory, monkeypatch):
-    tree = versioned(sites, "/a")
-    monkeypatch.setattr("dfs.master.admin.upgrade.LEVEL", 5)
-    with start_cluster(tmp_path_factory) as cluster, cluster.client() as sites.target:
-        sites.target.touch("/used")  # a new cluster reports the newest level
-        for content in b"one", b"two":
-            tree.put("d/f", content)
-            sites.snapshot()
-            result = sites.pull(verify=True)
-            assert "feature level 6" in result.omitted_versions
-            assert (result.differences, b"".join(sites.target.read(f"{sites.root}/a/d/f"))) == ((), content)
-        assert not sites.pull().is_new
-        monkeypatch.undo()
-        cluster.masters[0].state.parts.raise_level(6)
-        result = sites.pull(verify=True)
-        assert (result.differences, result.omitted_versions) == ((), "")
-        assert versions_in(sites.target, sites.root) == versions_in(sites.source, sites.root)
-
-
-def test_a_client_of_release_0_5_sees_totals_that_match_the_entries(sites):
+def test_a_diff_without_versions_has_totals_that_match_the_entries(sites):
     versioned(sites, "/a")
     path = sites.source.snapshots.path(sites.root, sites.snapshot())
     differ = MasterDiffer(core_of(sites.source).ask, path, path)

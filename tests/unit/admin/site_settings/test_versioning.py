@@ -73,11 +73,6 @@ def test_a_plan_announces_lifecycle_rules_for_old_versions():
     assert plan(saved, settings(None))[-1].notes == ("DELETES unlocked old versions after 3 days (rule 'r')",)
 
 
-def test_a_cluster_below_level_6_blocks_versioning_and_the_govern_right():
-    saved = SiteSettings({"k": Key("/d", "govern", "active")}, settings(PLAIN).directories)
-    assert [it.action for it in plan(saved, settings(None), has_versions=False)] == [Action.BLOCKED] * 2
-
-
 @pytest.mark.parametrize(("key_id", "action"), [("ab" * 16, Action.UNCHANGED), ("", Action.BLOCKED)])
 def test_only_the_key_of_a_gateway_may_differ_in_the_govern_right(key_id, action):
     old, new = (SiteSettings({"k": Key("/d", it, "active", id=key_id)}, {}) for it in (RIGHTS, f"{RIGHTS},govern"))
