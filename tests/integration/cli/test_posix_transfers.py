@@ -13,7 +13,6 @@ import pytest
 
 from dfs import paths
 from dfs.client import DfsClient
-from dfs.client.legacy.compaction import merge_extents
 from dfs.client.local_files import SourceFile
 from dfs.client.write import sparse
 from dfs.testing.cluster import ClusterUnderTest
@@ -214,7 +213,7 @@ def test_trees_parts_appends_and_compaction_keep_holes(dfs: Dfs, client: DfsClie
     CountedTransfer(client).download("/parts", Path("got/parts"))
     for path in Path("got").iterdir():
         assert (path.read_bytes(), path.stat().st_blocks * 512 < MIB) == (data, True)
-    merge_extents(client._download, client._upload, "/put/image", 64 * MIB)
+    client.compact("/put/image")
     assert client.read_file("/put/image")[1] == data
     assert stored_bytes(client, "/put/image") < 3 * MIB, "only holes below 2 MiB are filled"
 

@@ -18,7 +18,7 @@ from dfs.client.api.inspection import NodeAnswer
 from dfs.config import DEFAULT_CONFIG, load_config
 from dfs.errors import ConnectionFailed, NoQuorum
 from dfs.net.parts import DiskReport, MasterStatus, ScrubStatus, ServerLoad, SpaceStatus
-from dfs.net.security.auth import make_secret
+from dfs.net.security.secret_file import make_secret
 from dfs.net.sockets import listening_socket
 from dfs.testing.memory_client import MemoryClient, healthy_status
 

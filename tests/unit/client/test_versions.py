@@ -10,7 +10,6 @@ from unittest import mock
 
 import pytest
 from click.testing import CliRunner
-from msgspec.structs import replace
 
 from dfs.cli.context import Cli
 from dfs.cli.group import cli
@@ -30,23 +29,10 @@ def cluster(tmp_path_factory):
         yield made
 
 
-def as_release_4(client):
-    """Drop the request fields that masters of release 0.4 ignore."""
-    ask, ignored = client._ask, {m.ListSnapshots: {"inner": ""}, m.ListTrash: {"containing": ""}}
-    client._ask = lambda message, reply: ask(replace(message, **ignored.get(type(message), {})), reply)
-
-
 @pytest.fixture
 def client(cluster):
     with cluster.client() as made:
         yield made
-
-
-@pytest.fixture(params=["current", "0.4"])
-def release(request, client):
-    if request.param == "0.4":
-        as_release_4(client)
-    return request.param
 
 
 @pytest.fixture
@@ -87,7 +73,7 @@ def saved(client, path):
     return sorted((it.snapshot.name, content(client, it.status.path)) for it in client.versions(path) if it.snapshot)
 
 
-def test_versions_come_from_all_ancestors_and_the_trash_newest_first(client, home, release):
+def test_versions_come_from_all_ancestors_and_the_trash_newest_first(client, home):
     path = f"{home}/a/b/f"
     client.snapshots.create(home, "0-before")
     for directory, name in [(f"{home}/a", "1"), (home, "2"), (f"{home}/a", "3")]:
@@ -100,29 +86,26 @@ def test_versions_come_from_all_ancestors_and_the_trash_newest_first(client, hom
     second = client.delete(f"{home}/a/b", recursive=True).trash_id
     found = list(client.versions(path))
     assert [it.snapshot.name if it.snapshot else it.trash_entry.trash_id for it in found] == [second, first, *"321"]
-    assert [it.status and it.status.size for it in found[:2]] == ([4, 1] if release == "current" else [None, None])
+    assert [it.status and it.status.size for it in found[:2]] == [4, 1]
     assert {it.path for it in found} == {path}
     assert saved(client, path) == saved(client, found[-1].status.path) == [("1", b"1"), ("2", b"2"), ("3", b"3")]
     absent = [it for it in client.versions(path, with_trash=False, with_absent=True) if it.status is None]
     assert [it.snapshot.name for it in absent] == ["0-before"]
 
 
-def test_deleted_directory_is_a_version_only_of_what_it_contained(client, home, release):
+def test_deleted_directory_is_a_version_only_of_what_it_contained(client, home):
     put(client, f"{home}/d/f", b"x")
     client.delete(f"{home}/d", recursive=True)
     put(client, f"{home}/d", b"a file has no entries")
     client.delete(f"{home}/d")
     said = run(client, "undelete", f"{home}/d/never").stderr
-    if release == "current":
-        assert not list(client.versions(f"{home}/d/never"))
-        assert "no snapshot has" in said
-    else:
-        assert "the directory that may have contained it" in said
+    assert not list(client.versions(f"{home}/d/never"))
+    assert "no snapshot has" in said
     follow_advice(client, run(client, "undelete", f"{home}/d/f").stderr)
     assert content(client, f"{home}/d/f") == b"x"
 
 
-def test_symbolic_links_are_followed_but_never_to_a_live_file(client, home, release):
+def test_symbolic_links_are_followed_but_never_to_a_live_file(client, home):
     put(client, f"{home}/p/docs/f", b"old")
     links = {
         "absolute": f"{home}/p/docs",
@@ -146,7 +129,7 @@ def test_symbolic_links_are_followed_but_never_to_a_live_file(client, home, rele
         assert not list(client.versions(f"{home}/{path}")), path
 
 
-def test_directory_that_was_replaced_by_a_link_keeps_its_versions(client, home, release):
+def test_directory_that_was_replaced_by_a_link_keeps_its_versions(client, home):
     put(client, f"{home}/docs/f", b"old")
     client.snapshots.create(home, "1")
     client.rename(f"{home}/docs", f"{home}/archive")
@@ -156,7 +139,7 @@ def test_directory_that_was_replaced_by_a_link_keeps_its_versions(client, home, 
     assert saved(client, f"{home}/docs/f") == [("1", b"old"), ("2", b"new")]
 
 
-def test_key_learns_nothing_outside_its_directory(client, home, release):
+def test_key_learns_nothing_outside_its_directory(client, home):
     mine = f"{home}/mine"
     put(client, f"{mine}/d/f", b"of the previous owner")
     client.delete(mine, recursive=True)
@@ -168,8 +151,6 @@ def test_key_learns_nothing_outside_its_directory(client, home, release):
     client.delete(f"{home}/secret/f")
     client.delete(f"{mine}/d", recursive=True, skip_trash=True)
     with key_client(client, mine) as key, key_client(client, mine, "read,write") as unlisted:
-        if release == "0.4":
-            as_release_4(key)
         assert [it.snapshot.name for it in key.versions(f"{mine}/d/f")] == ["own"]
         assert not list(key.versions(f"{mine}/out/f"))
         for who, path in [(key, f"{home}/secret/f"), (key, home), (unlisted, f"{mine}/d/f")]:
