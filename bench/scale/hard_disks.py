@@ -35,7 +35,7 @@ from dfs.chunk.storage.layout import encode_footer
 from dfs.chunk.storage.store import FileStore
 from dfs.client import DfsClient
 from dfs.config import GIB, MIB
-from dfs.net.security.auth import make_secret
+from dfs.net.security.secret_file import make_secret
 from dfs.rules.checksum import block_checksums, crc32c
 from dfs.rules.ids import new_chunk_handle
 from dfs.rules.small_data import VOLUME_CHUNK_MAX

@@ -154,7 +154,7 @@ class RaftTransport:
 
     def new_session(self, wanted: str | None, binding: str) -> LinkSession:
         keys = {number: keys.raft for number, keys in self._key.ring.refresh().for_nodes.items()}
-        accepts_plaintext = not self._key.hellos.encrypt
+        accepts_plaintext = not self._key.encryption.is_required
         return LinkSession(keys, self._name, None, wanted, binding=binding, accepts_plaintext=accepts_plaintext)
 
     def _accept(self) -> Link:
@@ -202,7 +202,7 @@ class RaftTransport:
             if self._is_new(peer, "name"):
                 _log.warning("raft_name_failed", peer=peer, reason=name_error(address, error).message)
             return
-        is_tls = self._key.hellos.encrypt or peer in self._tls_peers
+        is_tls = self._key.encryption.is_required or peer in self._tls_peers
         link = Link(self, peer, dials_tls=is_tls)
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):

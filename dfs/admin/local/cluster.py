@@ -21,7 +21,7 @@ from dfs.admin.local.process import ProcessIdentity, spawn
 from dfs.admin.local.progress import StartupWatch
 from dfs.config import ClusterConfig, MasterConfig, bind_addresses
 from dfs.errors import AlreadyExists, ConfigError, DeadlineExceeded, DfsError, InvalidArgument, Overloaded
-from dfs.net.security.auth import make_secret
+from dfs.net.security.secret_file import make_secret
 from dfs.net.sockets import AddressNotReady, listening_socket
 from dfs.rules.addresses import split_address
 from dfs.rules.formatting import shell_quote

@@ -33,8 +33,7 @@ from dfs.config import ClusterConfig, decode_text, load_config
 from dfs.errors import ConfigError, DfsError
 from dfs.master.admin.data_directory import RAFT_DIRECTORY
 from dfs.net.address_file import load_addresses
-from dfs.net.security.auth import make_secret
-from dfs.net.security.secret_file import secret_mode_for
+from dfs.net.security.secret_file import make_secret, secret_mode_for
 from dfs.net.sockets import NAME_WAIT_S, is_own_address
 from dfs.raft.storage import records
 from dfs.rules.addresses import split_address

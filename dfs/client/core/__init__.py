@@ -137,9 +137,6 @@ class Core(Caller):
         """Return the attributes for a new file or directory; the owner defaults to the user of this process."""
         return creator() if attributes is None else with_creator(attributes)
 
-    def merged(self, _path: str, status: FileStatus) -> FileStatus:
-        return status
-
     def close(self, locks: LockHolder) -> None:
         """Flush open appenders, then release `locks`, which may protect their files, and close all connections."""
         if not self._owner.is_here:

@@ -165,7 +165,7 @@ class FrameConnection(asyncio.Protocol):
                 self.fail(ConnectionFailed(why, address=self.peer))
                 return
         self._after("handshake", self._handshake_timeout_s, "the peer did not authenticate in time")
-        if self._role is Role.INITIATOR and self._key.hellos.dials_tls:
+        if self._role is Role.INITIATOR and self._key.encryption.dials_tls:
             self._start_tls(b"")
         elif hello := self.handshake.start():
             self._transport.write(hello)
@@ -387,7 +387,7 @@ class AioChannel:
             except DfsError:
                 if not connection.handshake.is_tls_required:
                     raise
-                key.hellos.dials_tls = True
+                key.encryption.dials_tls = True
             except TimeoutError as error:
                 connection.fail(ConnectionFailed("connection attempt abandoned"))
                 raise connect_error(address, error) from None

@@ -448,7 +448,7 @@ def accept_stream(
     """
     port = port or Port(key, address)
     endpoint = stream.endpoint(is_ours=True)
-    if stream.is_local and key.hellos.encrypt:
+    if stream.is_local and key.encryption.is_required:
         address = ""  # this name is the same on every machine, so its proof could be relayed over the network
     handshake = key.acceptor((endpoint, address or endpoint), is_encrypted=False, is_local=stream.is_local)
     with _closing_on_error(stream, handshake):
@@ -483,7 +483,7 @@ def dialled_stream[StreamT: SocketStream](
     while True:
         stream = dial()
         handshake = key.initiator((stream.endpoint(is_ours=False), address), is_encrypted=False)
-        if key.hellos.dials_tls and not stream.is_local:
+        if key.encryption.dials_tls and not stream.is_local:
             with _closing_on_error(stream, handshake):
                 binding = stream.start_tls(deadline, is_server=False)
             handshake = key.initiator((binding, binding), is_encrypted=True)
@@ -493,7 +493,7 @@ def dialled_stream[StreamT: SocketStream](
         except DfsError:
             if stream.is_local or not handshake.is_tls_required:
                 raise
-            key.hellos.dials_tls = True
+            key.encryption.dials_tls = True
         else:
             return stream, handshake.peer_level
 

@@ -20,7 +20,6 @@ from dfs.errors import ConfigError, DfsError, TokenExpired, TokenInvalid
 from dfs.net.security.access_key import AccessKey, derive_secret
 from dfs.net.security.caller import Caller
 from dfs.net.security.handshake import NONCE_SIZE, Handshake, Role
-from dfs.net.security.hello_formats import HelloFormats
 from dfs.net.security.keyring import DerivedKeys, FileKeyRing, KeyRing, KeySet
 from dfs.net.security.secret_file import SECRET_SIZE_MIN, Secret, SecretState
 from dfs.net.security.secret_file import make_secret as make_secret  # noqa: PLC0414 - re-exported
@@ -54,19 +53,30 @@ class Rights(enum.IntFlag):
 _BACKGROUND = int(Rights.BACKGROUND)  # IntFlag operations are slow
 
 
+class Encryption:
+    """Whether a process dials and accepts TLS or plaintext.
+
+    Every daemon accepts TLS, and with `encrypt = yes` (`is_required`) nothing else. A process without that setting
+    dials plaintext until a daemon asks it for TLS. No process falls back from TLS to plaintext.
+    """
+
+    def __init__(self, *, is_required: bool = False) -> None:
+        self.is_required = is_required
+        self.dials_tls = is_required
+
+
 @dataclass(frozen=True, slots=True, eq=False)
 class ClusterKey:
     """The keys of one cluster, and the rules for connecting with them. `repr` shows only the cluster name.
 
     The key properties belong to the current secret and change when it is rotated, so they must not be cached.
-    `hellos` selects the kind of handshake for all connections that use this key.
 
     A user's client has only an access key (`from_access_key`). It can open connections, but cannot sign or derive.
     """
 
     cluster: str
     ring: KeyRing = field(repr=False)
-    hellos: HelloFormats = field(default_factory=HelloFormats, repr=False)
+    encryption: Encryption = field(default_factory=Encryption, repr=False)
     access_key: AccessKey | None = field(default=None, repr=False)  # None for a holder of the cluster secret
     proxy: str = field(default="", repr=False)  # the SOCKS5 proxy through which a client connects
 
@@ -79,7 +89,7 @@ class ClusterKey:
                 "replace it on every node with 64 random hex digits, for example from `openssl rand -hex 32`"
             )
         keys = KeySet.of([Secret(0, secret, SecretState.CURRENT)], cluster)
-        return cls(cluster, KeyRing(keys), HelloFormats(encrypt=encrypt))
+        return cls(cluster, KeyRing(keys), Encryption(is_required=encrypt))
 
     @classmethod
     def load(cls, secret_file: Path, cluster: str, *, encrypt: bool = False) -> ClusterKey:
@@ -87,13 +97,13 @@ class ClusterKey:
 
         The keys follow later changes to the file.
         """
-        return cls(cluster, FileKeyRing(secret_file, cluster), HelloFormats(encrypt=encrypt))
+        return cls(cluster, FileKeyRing(secret_file, cluster), Encryption(is_required=encrypt))
 
     @classmethod
     def from_access_key(cls, key: AccessKey) -> ClusterKey:
         """Return the keys of a client that authenticates with an access key."""
         ring = KeyRing(KeySet(DerivedKeys(key.secret_number, key.secret)))
-        return cls(key.cluster, ring, HelloFormats(encrypt=True), key)
+        return cls(key.cluster, ring, Encryption(is_required=True), key)
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, ClusterKey) and self.ring.keys.current == other.ring.keys.current
@@ -159,7 +169,7 @@ class ClusterKey:
             is_encrypted=is_encrypted,
             identity=Caller(secret_number=current.number),
             find_key=self.handshake_key_of,
-            accepts_plaintext=is_local or not self.hellos.encrypt,
+            accepts_plaintext=is_local or not self.encryption.is_required,
         )
 
     def handshake_key_of(self, named: Caller) -> bytes | None:

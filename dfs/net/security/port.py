@@ -95,7 +95,7 @@ class Port[ConnectionT: Hashable]:
         self, connection: ConnectionT, peer: Peer, abort: Callable[[], None], eviction: Eviction = NEVER_IDLE
     ) -> None:
         """Register a connection and the function that aborts it, or raise the reason for refusing it."""
-        if not peer.identity.is_node and not self._key.hellos.encrypt and not self._is_loopback:
+        if not peer.identity.is_node and not self._key.encryption.is_required and not self._is_loopback:
             raise AuthenticationFailed(
                 "this node refuses access keys because it accepts plaintext connections from the network; the "
                 "administrator must set encrypt = yes on all nodes"
@@ -183,8 +183,8 @@ class Port[ConnectionT: Hashable]:
             plaintext = [entry.peer.address for entry in self._entries.values() if not entry.peer.is_private]
         keys = self._key.ring.refresh()
         return TransportStatus(
-            encrypt=self._key.hellos.encrypt,
-            accepts_plaintext=not self._key.hellos.encrypt,
+            encrypt=self._key.encryption.is_required,
+            accepts_plaintext=not self._key.encryption.is_required,
             secrets=tuple((number, derived.fingerprint) for number, derived in keys.for_nodes.items()),
             plaintext_count=len(plaintext),
             plaintext_peers=tuple(plaintext[:PEERS_SHOWN_MAX]),

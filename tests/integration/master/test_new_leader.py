@@ -9,7 +9,7 @@ import pytest
 from dfs.chunk.storage.marks import MARK_FILE
 from dfs.client import ClusterAccess, DfsClient
 from dfs.errors import Overloaded
-from dfs.net.security.auth import make_secret
+from dfs.net.security.secret_file import make_secret
 from dfs.testing.cluster import WAIT_S, ClusterUnderTest, wait_until
 from tests.support.waiting import wait_for_master
 

@@ -17,7 +17,8 @@ from dfs.client.rpc.connections import ReadRules
 from dfs.config import load_config
 from dfs.errors import AuthenticationFailed
 from dfs.net.blocking.channel import Channel
-from dfs.net.security.auth import ClusterKey, make_secret
+from dfs.net.security.auth import ClusterKey
+from dfs.net.security.secret_file import make_secret
 from dfs.runtime.clock import Deadline
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.recording_relay import RecordingRelay

@@ -11,7 +11,7 @@ from dfs.admin.local.cluster import LocalCluster
 from dfs.admin.local.new_cluster import cluster_ini
 from dfs.client import ClusterAccess, DfsClient
 from dfs.config import parse_config
-from dfs.net.security.auth import make_secret
+from dfs.net.security.secret_file import make_secret
 from dfs.runtime.clock import Deadline
 from dfs.testing.cluster import wait_until
 from tests.support.chaos.namespaces import Namespaces, is_permitted

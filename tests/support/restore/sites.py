@@ -10,7 +10,7 @@ from dfs.admin.local.ports import free_ports
 from dfs.admin.serve.layout import SECRET_NAME, first_config
 from dfs.client import ClusterAccess, DfsClient
 from dfs.config import load_config
-from dfs.net.security.auth import make_secret
+from dfs.net.security.secret_file import make_secret
 from tests.support.frontends.serve import running_serve
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.in_process.site import Site

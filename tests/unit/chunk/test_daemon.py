@@ -29,7 +29,8 @@ from dfs.net.blocking.channel import Channel
 from dfs.net.blocking.listener import Listener, ServeLimits, serve_forever
 from dfs.net.blocking.local import LocalChannel
 from dfs.net.messages import Ping, Pong
-from dfs.net.security.auth import ClusterKey, make_secret
+from dfs.net.security.auth import ClusterKey
+from dfs.net.security.secret_file import make_secret
 from dfs.net.sockets import LateAddresses
 from dfs.rules.feature_level import LEVEL
 from dfs.rules.ids import ServerId

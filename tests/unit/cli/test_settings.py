@@ -28,7 +28,7 @@ from dfs.client.settings import MASTERS_MAX as SETTINGS_MASTERS_MAX
 from dfs.config import DEFAULT_CONFIG, load_config
 from dfs.errors import AuthenticationFailed, ConfigError, ConnectionFailed
 from dfs.net.parts import MasterStatus
-from dfs.net.security.auth import make_secret
+from dfs.net.security.secret_file import make_secret
 from dfs.net.sockets import listening_socket
 from dfs.rules.addresses import split_address
 from dfs.testing.memory_client import MemoryClient

@@ -13,7 +13,7 @@ import pytest
 from dfs.config import ClusterConfig, MasterConfig
 from dfs.errors import NotLeader
 from dfs.master.children import ChildFailed, fork_state, start_worker
-from dfs.net.security.auth import make_secret
+from dfs.net.security.secret_file import make_secret
 
 
 def leadership(secret: Path = Path("/nonexistent/cluster.secret")) -> Any:

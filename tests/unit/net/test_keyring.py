@@ -9,7 +9,7 @@ import pytest
 from dfs.admin.local.rotation import Rotation
 from dfs.errors import ConfigError, Conflict, ConnectionFailed, DfsError, LimitExceeded, NotFound, TokenExpired
 from dfs.net.messages import TransportStatus
-from dfs.net.security.auth import ClusterKey, Rights, check_token, make_secret, sign_token
+from dfs.net.security.auth import ClusterKey, Rights, check_token, sign_token
 from dfs.net.security.key_tokens import check_receipt, sign_receipt
 from dfs.net.security.keyring import KeySet
 from dfs.net.security.secret_file import (
@@ -17,6 +17,7 @@ from dfs.net.security.secret_file import (
     Secret,
     SecretState,
     format_secrets,
+    make_secret,
     parse_secrets,
     read_secrets,
     replace_secrets,
