@@ -91,7 +91,7 @@ def test_the_commands_of_a_key_give_entries_to_the_owner_of_the_directory(admin,
     (tmp_path / "tree" / "file").write_bytes(b"file")
     with admin.as_key(admin.keys.create(bucket, f"/{bucket}", "read,list,write")) as client:
         Dfs(client)("put", "-r", str(tmp_path / "tree"), f"/{bucket}/put")
-        Dfs(client)("sync", str(tmp_path / "tree"), f"dfs:/{bucket}/synced")
+        Dfs(client)("cp", "-r", f"/{bucket}/put", f"/{bucket}/copied")
         with client.appender(f"/{bucket}/log", create=True) as appender:
             appender.append(b"record")
     assert [status.uid for _, status in admin.walk(f"/{bucket}")] == [ALICE[0]] * 7

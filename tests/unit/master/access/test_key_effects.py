@@ -4,7 +4,6 @@ import random
 from collections import Counter
 from collections.abc import Iterator
 from typing import Any
-from unittest import mock
 
 import pytest
 
@@ -199,14 +198,13 @@ ADDITIONS = [
 ]
 
 
-@pytest.mark.parametrize(("level", "code"), [(3, "access_denied"), (4, "ok")])
-def test_requests_that_only_add_need_append_from_feature_level_4(level: int, code: str) -> None:
+def test_requests_that_only_add_need_only_append() -> None:
     for addition in ADDITIONS:
-        with mock.patch("dfs.master.admin.upgrade.LEVEL", level), World() as world:
+        with World() as world:
             user = world.key("k", rights=READ_LIST_APPEND)
             world.admin.put("/data/f")
             world.admin.symlink("new", "/data/to-new")
-            assert user.code(*addition) == code, addition
+            assert user.code(*addition) == "ok", addition
 
 
 @pytest.mark.parametrize("kind", [m.CommitMany, m.CommitFiles])
