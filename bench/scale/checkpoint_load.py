@@ -30,9 +30,9 @@ from dfs.rules.feature_level import LEVEL
 
 PER_PACK: Final = 1_000
 SMALL_SIZE: Final = 100  # bytes
-# These programs also run in the baseline, so they use only names that release 0.6.0 has too.
+# These programs also run in the baseline, so they use only names that the previous release has too.
 PRINT_LEVEL: Final = """
-from dfs.master.state.commands import LEVEL
+from dfs.rules.feature_level import LEVEL
 print(LEVEL)
 """
 LOAD: Final = """

@@ -1,8 +1,8 @@
 """Measure one writer on a real cluster of three masters, in turns alone and beside many idle mounts.
 
 The writer creates directories one at a time. A second process simulates the mounts: each has its own connection, and
-polls the change feed as the daemon does. It watches the root and a tree that the writer does not change. Mounts without
-a watch behave like those of earlier releases. The figures are medians of the rounds.
+polls the change feed as the daemon does. It watches the root and a tree that the writer does not change. The figures
+are medians of the rounds.
 
 Result of 7 rounds: beside 200 mounts, the writer keeps 0.86 of its rate, or 0.40 if the mounts have no watch.
 """

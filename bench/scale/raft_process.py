@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any
 
 from dfs.errors import DfsError
-from dfs.master.state.levels import LEVEL_FIRST
 from dfs.net.security.auth import ClusterKey
 from dfs.raft.log import RaftLog
+from dfs.rules.feature_level import LEVEL
 from dfs.runtime.log import configure
 
 KEY = ClusterKey.from_secret(b"bench secret of thirty-two bytes!", "bench")
@@ -23,7 +23,7 @@ KEY = ClusterKey.from_secret(b"bench secret of thirty-two bytes!", "bench")
 class Machine:
     """A state machine that counts all commands and keeps the texts of `append`."""
 
-    level = LEVEL_FIRST
+    level = LEVEL
 
     def __init__(self) -> None:
         self.count = 0

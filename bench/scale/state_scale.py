@@ -367,7 +367,6 @@ def measure_replica_sets(files: int) -> None:
 async def measure_reports() -> None:
     """Measure full chunk reports from servers with the same chunks, including replicas unknown to the chunk map."""
     trio = await MasterTrio(["m1"]).start()
-    await trio.leader.leadership.propose_or_raise(RaiseLevel(LEVEL))
     servers = [FakeChunkServer(trio, number) for number in range(1, PAGE_SERVERS + 1)]
     for server in servers:
         await server.register()

@@ -20,8 +20,7 @@ from dfs.csi import arguments
 from dfs.csi.arguments import DATA, OutOfRange, split_snapshot_id, volume_directory
 from dfs.errors import AlreadyExists, DirectoryNotEmpty, HasSnapshots, NotFound, Unsupported
 from dfs.net.directory_keys import IMPLICIT
-from dfs.net.parts import MasterStatus, NewAttributes, SnapshotStatus
-from dfs.rules.feature_level import LEVEL_CREATED, LEVEL_PRESERVING_COPIES
+from dfs.net.parts import NewAttributes, SnapshotStatus
 from dfs.runtime.log import get_logger
 
 SOURCE_XATTR: Final = "trusted.dfs.source"  # a volume ID, a snapshot ID or nothing; access keys cannot change it
@@ -63,17 +62,10 @@ class Volumes:
         status = client.cluster_status()
         if status.is_state_missing:  # nothing may be created, and a volume that is not found may still exist
             raise Unsupported("the masters seem to have lost their metadata; see `dfs status`")
-        level = status.level
-        if not status.space.directory_count:  # a new cluster reports its level early; a first entry would keep it low
-            level = max((it.state_level for it in client.master_statuses() if isinstance(it, MasterStatus)), default=0)
-        if level < LEVEL_PRESERVING_COPIES:
-            raise Unsupported(
-                f"volumes need feature level {LEVEL_PRESERVING_COPIES}, but the cluster has {level}; unless it "
-                "is just starting, upgrade all nodes and run `dfs admin finish-upgrade`"
-            )
         self.client, self._root, self._cloning = client, root, cloning
         self._replication, self._names_max = status.replication, status.space.inode_limit
-        self._default_ratio = arguments.BYTES_PER_INODE_DEFAULT if status.created_level >= LEVEL_CREATED else 0
+        # A cluster that was created before release 0.7.0 reports 0, and its volumes have no default limit.
+        self._default_ratio = arguments.BYTES_PER_INODE_DEFAULT if status.created_level else 0
 
     def create(
         self, volume_id: str, source: Source, capacity_for: Callable[[int], int], ratio: int | None, claim: str

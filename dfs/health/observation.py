@@ -89,6 +89,11 @@ class Observation:
         return max(leaders, key=lambda master: master.term, default=None)
 
     @property
+    def is_converting(self) -> bool:
+        """Whether the leader serves no requests yet, because it is converting the data of an earlier release."""
+        return self.error is not None and "old_level" in self.error.details
+
+    @property
     def named_leader(self) -> str:
         """The name of the leader according to the follower with the highest term; "" if no follower has one."""
         followers = [master for master in self.masters if master.role == "follower" and master.leader]

@@ -147,8 +147,8 @@ class ClusterUnderTest:
     def wait_settled(self, wait_s: float = WAIT_S) -> None:
         """Wait until the cluster is healthy and has dealt with all earlier starts and failures.
 
-        The leader then sees each running chunk server as alive and each stopped one as dead, repair is finished as far
-        as the number of running servers allows, and all nodes know the feature level.
+        The leader then sees each running chunk server as alive and each stopped one as dead, and repair is finished as
+        far as the number of running servers allows.
         """
         self.local.wait_healthy(Deadline.after(wait_s), must_settle=True)
 

@@ -13,7 +13,7 @@ from dfs.chunk.storage.backups import backups_in
 from dfs.client import ClusterAccess, DfsClient
 from dfs.config import ClusterConfig
 from dfs.errors import DeadlineExceeded, DfsError
-from dfs.health.checks.nodes import Upgrade
+from dfs.health.checks.masters import CONVERTING
 from dfs.health.checks.servers import unregistered_servers
 from dfs.health.checks.state import may_be_missing
 from dfs.health.codes import Code, Effect
@@ -21,9 +21,8 @@ from dfs.health.diagnosis import Diagnosis, diagnose
 from dfs.health.findings import Finding
 from dfs.health.observation import Observation
 from dfs.health.selections import ASSESSMENT_PENDING, SETTLED_AWAITS, STATUS_EXPLAINS, UP_AWAITS
-from dfs.net.messages import GetClusterStatusReply, TransportStatus
+from dfs.net.messages import GetClusterStatusReply
 from dfs.net.parts import MasterStatus
-from dfs.rules.feature_level import LEVEL_FIRST
 from dfs.rules.formatting import count_text
 from dfs.runtime.clock import Deadline
 
@@ -43,13 +42,13 @@ def wait_until_healthy(
     """Wait until the `wanted` nodes are healthy; at the deadline, raise `DeadlineExceeded` describing the problem.
 
     `check` is called after each poll and may raise to abort the wait. It returns whether a master has made progress in
-    loading its state, which restarts the timeout.
+    loading its state, which restarts the timeout. So does a conversion of old data.
     """
     wait_s = deadline.remaining_s()
     with DfsClient(ClusterAccess.from_config(config), timeout_s=_CALL_TIMEOUT_S) as client:
         while True:
             missing = describe_missing(config, wanted, client, must_settle=must_settle)
-            if check():
+            if check() or missing == CONVERTING:
                 deadline = Deadline.after(wait_s)
             if missing is None:
                 _wait_for_assessment(config, client, deadline.no_later_than(REPORT_WAIT_S))
@@ -165,6 +164,8 @@ def describe_missing(
     # The leader reports a server as alive until it has missed several heartbeats, so ping each server too.
     servers = {server.name for server in config.chunk_servers if server.name in wanted}
     seen = observe(client, config, Extra.PINGS, pinged=servers, awaits_election=False)
+    if seen.is_converting:
+        return CONVERTING
     masters = _expected_masters(config, seen, wanted)
     codes = UP_AWAITS | SETTLED_AWAITS if must_settle else UP_AWAITS
     found = _concerning(diagnose(seen), codes, masters | servers)
@@ -173,12 +174,10 @@ def describe_missing(
         election = _describe_election(seen, masters)
         texts = [election if it.code in (Code.NO_LEADER, Code.MASTER_DOWN) else _describe(it) for it in found]
         return "; ".join(dict.fromkeys(texts)) or election
-    if servers and len(seen.masters) == len(config.masters) and _is_bootstrapping(seen, seen.cluster):
-        return "the masters are still setting the feature level of the new cluster"
     if not must_settle:
         return None
     stopped = {server.name for server in config.chunk_servers} - servers
-    return pending_healing(seen.cluster, stopped) or _pending_level(config, wanted, client, seen)
+    return pending_healing(seen.cluster, stopped)
 
 
 def _describe_election(seen: Observation, masters: Collection[str]) -> str:
@@ -202,26 +201,6 @@ def _concerning(diagnosis: Diagnosis, codes: Collection[Code], nodes: Collection
     if not any(name in nodes for name in unregistered_servers(diagnosis.seen)):
         return [finding for finding in found if finding.code is not Code.SERVER_UNREGISTERED]
     return found
-
-
-def _is_bootstrapping(seen: Observation, cluster: GetClusterStatusReply) -> bool:
-    """Return whether a new cluster is about to move to the newest feature level.
-
-    Storing anything before then would keep it at level 1. Every master must have responded. If a node is older or
-    down, the cluster stays at its current level.
-    """
-    is_new = cluster.level > max(master.state_level for master in seen.masters)  # the leader reports the target level
-    all_alive = all(server.state == "alive" for server in cluster.servers)
-    return is_new and all_alive and not Upgrade.of(seen, cluster.level).older
-
-
-def _pending_level(config: ClusterConfig, wanted: Collection[str], client: DfsClient, seen: Observation) -> str | None:
-    level = max((master.state_level for master in seen.masters), default=LEVEL_FIRST)
-    nodes = {name: config.nodes[name].address for name in wanted}
-    for name, reply in client.inspection.transport(nodes, _CALL_TIMEOUT_S).items():
-        if level > LEVEL_FIRST and isinstance(reply, TransportStatus) and 0 <= reply.known_level < level:
-            return f"{name} has not learned feature level {level}"
-    return None
 
 
 def pending_healing(cluster: GetClusterStatusReply, stopped: Collection[str]) -> str | None:

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from typing import Final
 
+from dfs.errors import Unsupported
 from dfs.health.checks.nodes import unreported_log_reason
 from dfs.health.checks.state import RECOVER_HINT
 from dfs.health.codes import Code
@@ -20,6 +21,7 @@ FREE_FULL: Final = 128 << 20  # bytes for the journal to grow; the next checkpoi
 FREE_LOW: Final = 1 << 30  # bytes, in addition to the size of two checkpoints
 MASTER_DISK: Final = ": data_dir"  # follows a master's name in the location of a finding about its free space
 UNREACHED_LEADER: Final = "is the leader, but cannot be reached from this machine"
+CONVERTING: Final = "the masters are converting the data of an earlier release"
 ISOLATED_HINT: Final = (
     "check the network between this master and the others. If their logs say that a disk was replaced or restored,"
     f" this master may hold the newest metadata: keep its data_dir, and {RECOVER_HINT}"
@@ -166,9 +168,12 @@ def _check_quorum(seen: Observation) -> Iterator[Finding]:
         yield (
             problem(Code.QUORUM_REDUCED, "masters", shown, why, todo) if is_reduced else ok("quorum", "masters", shown)
         )
-    if seen.error is not None:
+    if seen.is_converting:
+        why, todo = "they serve no requests until that is finished", "wait; the leader logs conversion_finished"
+        yield problem(Code.LEADER_UNRESPONSIVE, "leader", CONVERTING, why, todo, summary=f"{CONVERTING}; {why}")
+    elif seen.error is not None:
         what, why = seen.error.message, "the chunk servers cannot be checked"
-        summary = f"the leader does not respond ({what})"
+        summary = what if isinstance(seen.error, Unsupported) else f"the leader does not respond ({what})"
         if seen.leader is None and seen.named_leader:
             summary = f"the leader, {seen.named_leader}, responds neither directly nor through another master"
         yield problem(Code.LEADER_UNRESPONSIVE, "leader", what, why, "try again", summary=summary)

@@ -1,23 +1,25 @@
 """`status` reports clock skew, unfinished upgrades, replicas at risk and daemons that exited."""
 
+import contextlib
 import io
 import json
 import re
 import time
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
 
 import msgspec
 import pytest
 from click.testing import Result
 
+from dfs.admin.local import health
 from dfs.admin.local.cluster import LocalCluster
 from dfs.admin.local.health import check_started, describe_missing
 from dfs.client import DfsClient
-from dfs.client.api.inspection import NodeAnswer
 from dfs.config import DEFAULT_CONFIG, parse_config
-from dfs.errors import AuthenticationFailed, ConnectionFailed, DfsError
+from dfs.errors import AuthenticationFailed, ConnectionFailed, DeadlineExceeded, DfsError, Overloaded
 from dfs.mount import device
 from dfs.mount.device import Mount
 from dfs.net.messages import BackupFile, BackupStatus, KeptBackup, NewerCopy
@@ -122,21 +124,29 @@ def test_unfinished_upgrade_is_a_note(client: MemoryClient, run: Run) -> None:
     assert "upgrade" not in run("status").output
 
 
-def test_new_cluster_is_up_once_its_feature_level_is_set(client: MemoryClient) -> None:
-    config = parse_config(DEFAULT_CONFIG.read_text("utf-8"), Path("/srv/cluster.ini"))
+def test_status_says_that_the_masters_are_converting_old_data(client: MemoryClient, run: Run) -> None:
+    client.down = Overloaded("try again in a moment", old_level="3")
+    result = run("status")
+    assert result.exit_code == 4
+    assert "the masters are converting the data of an earlier release" in result.output.splitlines()[0]
 
-    def missing() -> str | None:
-        return describe_missing(config, {master.name for master in config.masters} | {"c1"}, cast(DfsClient, client))
 
-    address = config.chunk_server("c1").address
-    client.inspection.answers = {address: NodeAnswer(address)}
-    change_masters(client, level=2, state_level=1)
-    change_cluster(client, lambda server: msgspec.structs.replace(server, level=2), level=2)
-    assert "the new cluster" in (missing() or "")
-    change_masters(client, level=(2, 1, 2))
-    assert missing() is None, "the cluster starts at feature level 1, the only one that m2 supports"
-    change_masters(client, level=2, state_level=2)
-    assert missing() is None
+@pytest.mark.parametrize("details", [{"old_level": "3"}, {}], ids=["converting", "overloaded"])
+def test_the_timeout_of_a_start_excludes_a_conversion(client: MemoryClient, monkeypatch, details) -> None:
+    monkeypatch.setattr(health, "DfsClient", lambda *_, **__: contextlib.nullcontext(client))
+    monkeypatch.setattr(health, "POLL_INTERVAL_S", 0)
+    monkeypatch.setattr(health, "_wait_for_assessment", lambda *_: None)
+    errors = [Overloaded("try again in a moment", **details)] * 3
+
+    def check() -> bool:
+        client.down = errors.pop() if errors else None
+        return False
+
+    check()
+    deadline = SimpleNamespace(remaining_s=lambda: 60.0, has_passed=True)
+    with contextlib.nullcontext() if details else pytest.raises(DeadlineExceeded):
+        health.wait_until_healthy(CONFIG, {"m1"}, deadline, check)
+        assert not errors
 
 
 # --- replicas and metadata

@@ -65,10 +65,10 @@ def config_of(objects):
 def commands_of(container, directory, **variables):
     """Run a container's command with stubs of `dfs` and `sleep`, and return their command lines.
 
-    `dfs` prints a feature level, and `sleep` ends every pause.
+    `sleep` ends every pause.
     """
     record = f'{{ printf "%s\\t" "${{0##*/}}" "$@"; echo; }} >>{directory}/calls'
-    for name, action in {"dfs": "echo '\"level\": 4,'", "sleep": f"rm {directory}/*.paused"}.items():
+    for name, action in {"dfs": "true", "sleep": f"rm {directory}/*.paused"}.items():
         (directory / name).write_text(f"#!/bin/sh\n{record}\n{action}\n")
         (directory / name).chmod(0o755)
     (directory / "calls").write_text("")
@@ -132,7 +132,7 @@ def test_dfs_accepts_the_commands_of_the_containers(default, custom, tmp_path):
         assert parsed(line)["plain"]
     pods = pods_of(custom)
     wait, create = map(parsed, commands_of(pods["s3"]["spec"]["initContainers"][0], tmp_path))
-    assert wait["is_plan"]
+    assert wait["paths"] == ("/",)
     assert create["paths"] == ("/it's: a `dir`", "/it's: a `dir`/photos", "/it's: a `dir`/a.b")
     (line,) = commands_of(pods["export"]["spec"]["containers"][0], tmp_path)
     assert parsed(line)["force"]

@@ -77,10 +77,10 @@ spec:
           command:
             - sh
             - -c
-            # A new cluster raises its feature level only while it is empty, so wait for that. --plan changes nothing.
+            # Wait for the masters here, because the kubelet restarts a failed container with a growing delay.
             - |
               trap 'exit 1' TERM
-              until dfs admin finish-upgrade --plan --json | grep -Eq '"level": ?([2-9]|[1-9][0-9])'; do sleep 2; done
+              until dfs stat / >/dev/null; do sleep 2; done
               exec dfs mkdir --parents --verbose -- "$@"
             - sh
           args:
