@@ -35,6 +35,7 @@ from dfs.master.state.queries.groups import is_backed_up
 from dfs.net import messages as m
 from dfs.net.parts import CopyReplica, GroupLayout, ReplicaReport
 from dfs.rules.addresses import split_address
+from dfs.rules.feature_level import LEVEL_PREVIOUS
 from dfs.rules.ids import ID_SIZE, ChunkHandle, ServerId, allocated_ms, id_text
 from dfs.runtime.clock import Deadline
 from dfs.runtime.log import get_logger
@@ -257,7 +258,6 @@ class Reports:
                 clock_ms=self._clock.wall_ms(),
                 revoked=self._state.parts.keys.revocations(),
                 has_groups=self._state.parts.uses_erasure,
-                is_new=self._state.is_new,
             )
         self._view.record_links(message, self._state.parts.servers.layout, now_s)
         session.recent.record((replica.handle for replica in message.added), now_s, is_held=True)
@@ -295,7 +295,6 @@ class Reports:
             level=self._state.level,
             clock_ms=self._clock.wall_ms(),
             link_checks=self._view.take_link_checks(server_id),
-            is_new=self._state.is_new,
         )
 
     async def _apply_changes(self, message: m.Heartbeat, session: ServerSession) -> None:
@@ -609,7 +608,13 @@ def _check_heartbeat(message: m.Heartbeat) -> None:
 
 
 def _check_registration(message: m.RegisterServer) -> None:
-    """Raise `InvalidArgument` unless the registration has a valid ID, name, rack, capacity and address."""
+    """Raise `InvalidArgument` unless the registration has a valid level, ID, name, rack, capacity and address."""
+    if message.level < LEVEL_PREVIOUS:
+        log.error("server_too_old", server=message.name, level=message.level, action="stop all nodes, and upgrade them")
+        raise InvalidArgument(
+            f"chunk server {message.name} supports only feature level {message.level}, but the masters need "
+            f"{LEVEL_PREVIOUS}: stop all nodes, and upgrade them"
+        )
     if len(message.server_id) != ID_SIZE or not message.incarnation:
         raise InvalidArgument(f"chunk server {message.name!r} sent an invalid ID; check its data directories")
     for what, text in (("name", message.name), ("rack", message.rack)):
