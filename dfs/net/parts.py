@@ -40,6 +40,7 @@ class CallId(Part, frozen=True, array_like=True, gc=False):
     under: bytes = b""  # the sender's directory delegations (dfs.net.messages.write_back)
     wants_versions: bool = False  # the reply may be a `VersionedReply`
     draft: bytes = b""  # a secret of one open file; successive changes with the same one are one file version
+    uid: int | None = None  # the Unix user for whom a mount makes the call; only a claim, which grants nothing
 
 
 class Kind(enum.IntEnum):
@@ -262,6 +263,8 @@ class TrashEntry(Part, frozen=True, array_like=True, gc=False):
     size: int
     deleted_ms: int
     expires_ms: int
+    key: str | None = None  # the access key that deleted or replaced the entry; a key sees only its own name
+    uid: int | None = None  # the Unix user who did so on a mount
 
 
 class SnapshotStatus(Part, frozen=True, array_like=True):
@@ -365,7 +368,6 @@ class CopyReplica(Part, frozen=True, array_like=True):
 
 
 COPY_PREEMPTED = "gave_way"  # the order was preempted by an urgent one; this is not a failure or an error code
-COPY_GAVE_WAY = COPY_PREEMPTED  # deprecated name
 
 
 class CopyFailure(Part, frozen=True, array_like=True):

@@ -169,6 +169,12 @@ def _failure(key: m.KeyRecord, failure: FileFailure) -> FileFailure:
     return failure
 
 
+def _trash(key: m.KeyRecord, reply: m.ListTrashReply) -> m.Message:
+    """Hide the names of other keys."""
+    entries = tuple(entry if entry.key == key.name else replace(entry, key=None) for entry in reply.entries)
+    return replace(reply, entries=entries)
+
+
 # Every reply that an access key can get. A subclass needs its own entry.
 REDACTIONS: Final[Mapping[type[m.Message], Callable[[m.KeyRecord, Any], m.Message]]] = {
     m.CommitFilesReply: _failures,
@@ -183,6 +189,7 @@ REDACTIONS: Final[Mapping[type[m.Message], Callable[[m.KeyRecord, Any], m.Messag
     m.ListLocksReply: lambda key, reply: m.ListLocksReply(tuple(_lock(key, it) for it in reply.locks)),
     m.ListPastReply: _past,
     m.ListQuotasReply: lambda key, reply: replace(reply, entries=tuple(_quota(key, it) for it in reply.entries)),
+    m.ListTrashReply: _trash,
     m.ListVersioningReply: lambda key, it: replace(it, entries=tuple(_versioning(key, one) for one in it.entries)),
     m.LockReply: _blocker,
     m.StatReply: _stat,
@@ -196,7 +203,6 @@ REDACTIONS: Final[Mapping[type[m.Message], Callable[[m.KeyRecord, Any], m.Messag
     m.FollowChangesReply: _unchanged,
     m.GetClusterStatusReply: _unchanged,
     m.KeyReply: _unchanged,
-    m.ListTrashReply: _unchanged,
     # These describe only the paths, chunks, versions or delegations that the request names.
     m.CopyStepReply: _unchanged,
     m.DiffFileReply: _unchanged,

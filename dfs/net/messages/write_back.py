@@ -53,6 +53,7 @@ class DeferredChange(p.Part, frozen=True, array_like=True, gc=False):
     link: bytes = b""
     extent: p.NewExtent | None = None
     draft: bytes = b""  # as in `CallId`, for REPLACE_CONTENT
+    uid: int | None = None  # as in `CallId`
 
     @property
     def is_creation(self) -> bool:

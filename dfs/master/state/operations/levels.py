@@ -6,7 +6,7 @@ from dfs import errors
 from dfs.master.state.operations.declarations import COMMANDS, Change
 from dfs.net import messages as m
 from dfs.net.attributes import check_new, without_stamps, without_umask
-from dfs.rules.feature_level import LEVEL, LEVEL_PRIVATE_COPIES
+from dfs.rules.feature_level import LEVEL, LEVEL_ACTORS, LEVEL_PRIVATE_COPIES
 
 
 def require_level(level: int, command: m.Message) -> None:
@@ -40,12 +40,20 @@ def in_logged_form[MutationT: m.Mutation](mutation: MutationT, level: int, repli
         mutation = replace(mutation, replication=replication)
     if level < LEVEL_PRIVATE_COPIES:
         mutation = without_umask(mutation)
+    if level < LEVEL_ACTORS:
+        mutation = _without_uids(mutation)
     if not isinstance(mutation, m.ApplyPull):
         mutation = without_stamps(mutation)
     for name, needed in declared.since.drops.items():
         if level < needed:
             mutation = replace(mutation, **{name: _default(mutation, name)})
     return mutation
+
+
+def _without_uids[MutationT: m.Mutation](mutation: MutationT) -> MutationT:
+    if isinstance(mutation, m.WriteBack):
+        mutation = replace(mutation, changes=tuple(replace(change, uid=None) for change in mutation.changes))
+    return replace(mutation, call=replace(mutation.call, uid=None))
 
 
 def _default(command: m.Message, name: str) -> object:
