@@ -30,22 +30,27 @@ class OwnerMap:
     """Translates owners between the cluster and the kernel, which checks permissions. The default changes nothing.
 
     A key with an owner creates all entries as that user, so that owner is shown as the user who mounted. A key without
-    one creates entries as the local user. Only its directory, which an administrator created, is then shown that way.
+    one creates entries as the local user on a mount, and as the owner of their directory elsewhere. Its directory, and
+    the entries of that directory's owner, are then shown that way.
     """
 
     local: tuple[int, int] = (0, 0)  # UID and GID of the user who mounted
     owner: tuple[int, int] | None = None  # of the key
     directory_inode: int = 0  # of the key's directory, if the key has no owner
+    directory_uid: int = 0  # its owner
 
     @classmethod
     def for_key(cls, key: KeyRecord, directory: FileStatus) -> OwnerMap:
         is_directory_mapped = key.owner is None and os.getuid() != 0  # root passes the permission checks anyway
-        return cls((os.getuid(), os.getgid()), key.owner, directory.inode if is_directory_mapped else 0)
+        local = os.getuid(), os.getgid()
+        return cls(local, None, directory.inode, directory.uid) if is_directory_mapped else cls(local, key.owner)
 
     def shown(self, status: FileStatus) -> tuple[int, int]:
         """Return the UID and GID that stat(2) reports for an entry."""
         if self.owner is None:
-            return self.local if status.inode == self.directory_inode != 0 else (status.uid, status.gid)
+            if status.inode == self.directory_inode != 0:
+                return self.local
+            return self.local[0] if status.uid == self.directory_uid != 0 else status.uid, status.gid
         uid = self.local[0] if status.uid == self.owner[0] else status.uid
         return uid, self.local[1] if status.gid == self.owner[1] else status.gid
 
