@@ -7,6 +7,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from typing import Final
 
+from dfs.client.core.used_directories import keep_directory
 from dfs.errors import DfsError, InvalidArgument, NotFound
 from dfs.mount.access_key import OwnerMap
 from dfs.mount.cache.eviction import Evictor
@@ -117,6 +118,7 @@ class Filesystem:
             self._nodes,
             self._contents,
             self._feed.expire,
+            lambda directory: self._feed.invalidate([(directory.inode, "", 0)]),
             handover,
             info.owners,
             metadata,
@@ -326,6 +328,7 @@ def _describe(client: MountClient, path: str, features: k.Feature, *, is_hard: b
         raise NotFound(f"{error.message} in the cluster; create it with `dfs mkdir -p`") from None
     if root.kind is not Kind.DIRECTORY:
         raise InvalidArgument(f"{path!r} is a file; only a directory can be mounted")
+    keep_directory(client.core, root.path)
     owners, is_append_only = None, False
     if client.access.uses_key:
         key = client.keys.own()

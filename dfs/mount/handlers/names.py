@@ -30,7 +30,7 @@ from dfs.mount.handlers import file_handles
 from dfs.mount.handlers.stale_paths import StalePaths, directory_in
 from dfs.mount.handover.state import HandoverState
 from dfs.mount.remote.client import MountClient
-from dfs.mount.status import DIRTY_REVISION, GrowingStatus, Revision, attributes_of, revision_of
+from dfs.mount.status import DIRTY_REVISION, GONE, GrowingStatus, Revision, attributes_of, revision_of
 from dfs.net.parts import FileStatus, Kind, NewAttributes
 from dfs.rules import acl
 from dfs.rules.inheritance import Inheritance
@@ -65,6 +65,7 @@ class Names:
         nodes: Nodes,
         contents: Mapping[Node, Content],
         expire: Callable[[Node, str], None],
+        invalidate: Callable[[Node], None],
         handover: HandoverState,
         owners: OwnerMap | None,
         metadata: ObjectMetadata,
@@ -72,12 +73,13 @@ class Names:
         caches_absence: bool,
         is_spent: Callable[[Node, str], bool],
     ) -> None:
-        """`contents` holds the open files. `expire` invalidates a dentry after the current request.
+        """`contents` holds the open files. `expire` invalidates a dentry after the current request, and
+        `invalidate` does so for a directory and all of its dentries.
 
         `caches_absence`: a lookup or a listing may lack a name that the change feed has not reported yet. `is_spent`
         says whether an entry that is being deleted would do harm if it were undeleted.
         """
-        self._is_spent = is_spent
+        self._is_spent, self._invalidate = is_spent, invalidate
         self._client, self._nodes, self._contents, self._expire = client, nodes, contents, expire
         self._freshness, self._barriers = nodes.freshness, nodes.barriers
         self.retries, self.metadata = StaleRetries(handover), metadata
@@ -160,7 +162,8 @@ class Names:
             found = self._shown(node, dirty, DIRTY_REVISION)
             return k.attributes(found, self._valid_s(dirty, NEVER, node))
         status, asked_s = self._committed_status(node, is_fresh=node.kernel_size.is_refreshing(time.monotonic()))
-        reply = k.attributes(self.attributes(node, status), self._valid_s(status, asked_s, node))
+        valid_s = 0.0 if _is_deleted_root(node, status) else self._valid_s(status, asked_s, node)
+        reply = k.attributes(self.attributes(node, status), valid_s)
         self._note_attributes(node, asked_s)
         return reply
 
@@ -192,11 +195,15 @@ class Names:
         try:
             status = self._client.lookup(node.path)
         except (errors.Conflict, *ABSENT):
-            status = self._rebound_root() if node.id == k.ROOT else None
+            status = None
+        if _is_deleted_root(node, status):
+            status = self._rebound_root() or status
         if status is None or status.inode != node.inode:
             self._nodes.drop_listings(node)
             raise errors.Conflict(f"{node.name!r} no longer exists")
-        if node.id == k.ROOT and status.link_count:
+        if _is_deleted_root(node, status):
+            return status  # not cached, because the feed would not report a new directory at the mounted path
+        if node.id == k.ROOT:
             node.name = status.path
         if revision_of(status) < committed == node.committed_revision:
             node.committed_revision = revision_of(status)  # the masters were restored
@@ -204,7 +211,7 @@ class Names:
         return status
 
     def _rebound_root(self) -> FileStatus | None:
-        """Continue with the directory at the mounted path, if the root was released."""
+        """Continue with the directory at the mounted path, if the root was deleted and there is one."""
         try:
             status = self._client.lookup(self._nodes.root.name)
         except ABSENT:
@@ -212,7 +219,24 @@ class Names:
         if status.kind is not Kind.DIRECTORY:
             return None
         self._nodes.rebind_root(status)
+        self._invalidate(self._nodes.root)
         return status
+
+    def root_deleted(self) -> errors.Conflict:
+        """Return the error for a lookup or listing in a deleted root, where ENOENT would show an empty directory.
+
+        The request does not continue in a replacement, whose permissions the kernel has not checked. The kernel asks
+        for them before the next one, and `status` then finds the replacement.
+        """
+        root = self._nodes.root
+        self._invalidate(root)
+        return errors.Conflict(f"the mounted directory {root.name!r} was deleted")
+
+    def _has_root(self) -> bool:
+        try:
+            return self._client.lookup(self._nodes.root.path).link_count > 0
+        except GONE:
+            return False
 
     def _committed_status(self, node: Node, *, is_fresh: bool = False) -> tuple[FileStatus, float]:
         """Return the committed status of a node and when it was requested. `is_fresh` bypasses the cache."""
@@ -321,6 +345,8 @@ class Names:
         try:
             return self._client.lookup(parent.entry_path(name)), asked_s
         except (errors.Conflict, *ABSENT) as error:
+            if parent.id == k.ROOT and directory_in(error) is None and not self._has_root():
+                raise self.root_deleted() from None
             if resolver is not None and not self.caches_absence:
                 parent.lookup_s = 0.0  # a listing would not have saved this request
                 self.stale_paths.check(resolver, parent, asked_s, directory_in(error), name=name)
@@ -544,6 +570,10 @@ class Names:
         self._nodes.entries_exchanged(first, second, status)
         for parent, name in first, second:  # the reply does not confirm that both dentries were valid
             self._expire(parent, name)
+
+
+def _is_deleted_root(node: Node, status: FileStatus | None) -> bool:
+    return node.id == k.ROOT and (status is None or not status.link_count)
 
 
 def _predecessor(name: str) -> str:

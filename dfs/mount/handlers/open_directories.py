@@ -128,7 +128,8 @@ class OpenDirectories:
         The cache is shared by all handles, so after a change it may combine several states of the directory.
         """
         node, page = directory.node, directory.page
-        if not (page and self._is_current(node, page) and page.is_small_directory):
+        is_empty_root = node.id == k.ROOT and not (page and page.entries)  # the feed omits the deletion of its parent
+        if is_empty_root or not (page and self._is_current(node, page) and page.is_small_directory):
             self._notify(k.invalidate_inode(node.id, with_pages=True))  # no request holds the pages of a directory
 
     def _entries(
@@ -187,7 +188,12 @@ class OpenDirectories:
 
     def _fetch(self, node: Node, after: str) -> _Page:
         asked_s, changes = time.monotonic(), node.changes
-        reply = self._client.list_page(node.path, after)
+        try:
+            reply = self._client.list_page(node.path, after)
+        except errors.NotFound:  # readdir(3) takes ENOENT for the end of a directory
+            if node.id == k.ROOT:
+                raise self._names.root_deleted() from None
+            raise
         self._nodes.watch_listed(reply.entries, asked_s)
         if not after and not reply.has_more:
             self._nodes.cache_listing(node, Listing(reply.entries, asked_s), changes)
