@@ -17,6 +17,7 @@ BENCHMARKS: Final = {
     "chunk_server_scale": "a chunk server's start-up time and memory with many replicas",
     "erasure": "space, master memory and read speed with erasure coding",
     "extents": "CPU time of commands on a file with many extents",
+    "full_quota": "the speed of one user of a mount while another copies into a full quota",
     "hard_disks": "a chunk server's cold start and large puts on emulated hard disks",
     "home_link": "`dfs sync` over slow links, directly and through `ssh -D`",
     "idle_mounts": "the speed of one writer with and without many idle mounts",

@@ -10,6 +10,7 @@ import errno
 import math
 import os
 import sys
+import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -36,6 +37,9 @@ UNMOUNT_S: Final = 3.0  # how long a request of umount(8) may take
 WATCH_S: Final = 0.05  # between checks of the signals of an interrupted process
 STOP_AFTER_S: Final = 1.0  # a request that has no reply this long after Ctrl-C is taken to wait for an outage
 SHELL_STOP_S: Final = 1.0  # for which the further reads of an interrupted shell fail; it acts on the signal after them
+# A program that goes on after EDQUOT, as `cp -r` does, would take half of the daemon's time at any cost per refusal.
+REFUSAL_PAUSE_S: Final = 0.01  # before such a reply
+PAUSED_THREADS_MAX: Final = 16  # further refusals have no pause
 FLUSH: Final = 25  # the opcode that releases a process's locks, so it is handled even for a killed one
 # RELEASE and RELEASEDIR, for which no process waits. Even a sequential program sends its next request while they are
 # handled, which is no reason to switch threads.
@@ -105,6 +109,7 @@ class Server:
         self._tick = Event()
         self._seen: dict[int, tuple[float, str]] = {}  # by request ID: its first tick, and its thread's name
         self._held: deque[bytes] = deque()
+        self._pauses = threading.Semaphore(PAUSED_THREADS_MAX)
 
     def start(self, *, is_successor: bool = False, held: Iterable[bytes] = ()) -> None:
         """Start serving, first the `held` requests. A successor has the kernel resend the unanswered requests."""
@@ -275,6 +280,9 @@ class Server:
             number = error_number(error)
             record = log.warning if is_out_of_space(error) else log.debug  # ENOSPC cannot say who can free space
             record("mount_request_failed", request=type(body).__name__, number=number, reason=str(error))
+            if number == errno.EDQUOT and self._pauses.acquire(blocking=False):
+                time.sleep(REFUSAL_PAUSE_S)
+                self._pauses.release()
             self._threads.resume_reading()
             self._send(k.failure(header.unique, number))
             return

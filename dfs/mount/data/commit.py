@@ -177,11 +177,13 @@ class Commit:
         self._enter(State.STALE)
 
     def _enter(self, state: State) -> None:
-        self.state = state
+        before, self.state = self.state, state
         if state is State.FAILED or state is State.LATE:
             self._services.failed.add(self)
         else:
             self._services.failed.discard(self)
+            if before is State.FAILED or before is State.LATE:
+                self._services.refusals.forget(self._node)
 
     def keep_for_retry(self) -> bool:
         """Prepare a closed file for later commits. Return False if its only change is one truncation for which the
@@ -337,6 +339,8 @@ class Commit:
         self._is_over_quota = isinstance(error, QuotaExceeded)
         if self.state is State.NORMAL:
             self._enter(State.FAILED)
+        if self.state is not State.STALE:
+            self._services.refusals.record_failure(self._node, error, self._layers.written)
         self._node.cached_revision, self._layers.dirty_since_s = NO_REVISION, time.monotonic()
 
     def _mark_succeeded(self) -> None:

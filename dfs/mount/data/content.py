@@ -67,6 +67,8 @@ class Content:
         self._asked_s = asked_s  # of the last reply whose revision is the one that reads return
         self._located_s = time.monotonic()
         self.is_failure_reported = False  # a program got the error of a commit, and nothing was written since
+        self._granted_size = 0  # up to which the file may grow without a check of its quotas
+        self._is_rewrite = False  # a program has emptied it; see dfs.mount.data.refusals
         # Maintained by `OpenFiles`
         self.user_count = 0
         self.last_writer = 0, UNKNOWN  # the handle and the session of the last write that this daemon has received
@@ -98,6 +100,7 @@ class Content:
         state, layers = found.state, self._layers
         self._prepare_changes().resume(state)
         self.resume_writers(state.writers)
+        self._is_rewrite = state.emptied is not None
         layers.base, layers.new, layers.frozen, layers.dirty = state.status, state.new, found.frozen, found.dirty
         layers.mtime_ns = state.mtime_us * 1000 + state.mtime_rest_ns
         appended, last = layers.appended, found.records[-1]
@@ -427,8 +430,11 @@ class Content:
 
     # --- writing --------------------------------------------------------------------------------------------
 
-    def write(self, offset: int, data: memoryview, draft: bytes = b"") -> None:
-        """Buffer a write with the secret of its writer. If the memory is full, commit, and raise the commit's error."""
+    def write(self, offset: int, data: memoryview, draft: bytes = b"", *, is_mapped: bool = False) -> None:
+        """Buffer a write with the secret of its writer. If the memory is full, commit, and raise the commit's error.
+
+        `is_mapped`: the data comes from a mapping, so it is already acknowledged and no quota refuses it early.
+        """
         layers, commit = self._layers, self._commit or self._prepare_changes()
         self._check_size(offset + len(data))
         if layers.appended.data:
@@ -438,7 +444,9 @@ class Content:
             commit.settle()
         if commit.history.empty_revision and not layers.has_ranges:
             self._update_before_write()
-        self._make_room()
+        if not (is_mapped or self._is_rewrite or layers.has_ranges) and offset < layers.base.size:
+            self._services.refusals.check_rewrite(self.node)
+        self._make_room(0 if is_mapped else offset + len(data))
         with self._lock:
             if commit.state is not State.NORMAL:
                 self.require_usable()
@@ -468,12 +476,59 @@ class Content:
         if size * base.replication > SIZE_TOTAL_MAX and size > base.size:
             raise LimitExceeded(f"{self.node.shown_path!r} would exceed {SIZE_TOTAL_MAX} bytes, including replicas")
 
-    def _make_room(self) -> None:
-        """Raise if the dirty data of the mount is at its limit, because commits fail."""
-        memory, failed, waiting = self._services.memory, self._services.failed, self._services.copies.waiting
-        if memory.is_full and self.has_failed:
-            self.commit()
-        if (failed or waiting) and memory.is_exhausted:
+    def _make_room(self, end: int) -> None:
+        """Raise unless the quotas and the mount's memory can take a write that ends at this offset."""
+        self._check_quotas(end)
+        memory = self._services.memory
+        if self.has_failed:
+            with self._lock:
+                held = self._layers.written
+            if held >= self._services.chunk_size or (held and (memory.is_full or memory.is_scarce)):
+                self.commit()
+        if memory.is_exhausted:
+            self._refuse_for_memory()
+
+    def _check_quotas(self, size: int) -> None:
+        """Raise `QuotaExceeded` if the file must not grow to this size."""
+        layers, refusals = self._layers, self._services.refusals
+        if size <= layers.size or (size <= self._granted_size and not self.has_failed):
+            return
+        growth = self._growth(size)
+        if growth <= 0 or not refusals.is_check_due(self.node, growth, is_rewrite=self._is_rewrite):
+            return
+        # The masters may already count the data of a running commit, so the growth is exact only between commits.
+        was_committing = layers.frozen is not None or bool(layers.appended.sending_size)
+        try:
+            granted = refusals.check_growth(self.node, growth, layers.base.replication)
+        except QuotaExceeded:
+            if not was_committing and self._growth(size) == growth and layers.frozen is None:
+                raise
+            with self._prepare_changes().lock:
+                granted = refusals.check_growth(self.node, self._growth(size), layers.base.replication)
+        self._granted_size = size + granted
+
+    def _growth(self, size: int) -> int:
+        """Return by how much a size exceeds that of the latest known revision."""
+        return size - (self._layers.ahead or self._layers.base).size
+
+    def admit_rewrite(self) -> None:
+        """Raise before a program empties the file, if the mount would refuse the data that follows."""
+        if self.has_failed or not self.size:  # the truncation frees memory, or removes nothing
+            return
+        self._services.refusals.check_rewrite(self.node)
+        if self._services.memory.is_nearly_exhausted:
+            self._refuse_for_memory()
+
+    @property
+    def is_only_emptied(self) -> bool:
+        """Whether the only uncommitted change is a truncation of stored data to size 0."""
+        with self._lock:
+            return self._layers.base.size > 0 and not self._layers.size and self._layers.frozen is None
+
+    def _refuse_for_memory(self) -> None:
+        """Raise if failed commits are why the memory is used up. Otherwise the running commits free it."""
+        failed, waiting = self._services.failed, self._services.copies.waiting
+        if failed or waiting:
             log.error("mount_memory_exhausted", path=self.node.shown_path, failed_files=len(failed) + len(waiting))
             raise DiskFull("the mount's memory is full of data that cannot be committed")
 
@@ -494,6 +549,8 @@ class Content:
         """
         layers, commit = self._layers, self._prepare_changes()
         self._check_size(size)
+        if not (is_immediate or is_resent):
+            self._check_quotas(size)
         # A refused extension could not be undone if its commit had stored earlier data.
         if layers.appended.data or (is_immediate and layers.has_ranges and size > layers.size):
             self.commit()
@@ -505,6 +562,7 @@ class Content:
         may_commit = is_immediate or hidden is not None
         with commit.truncating(size, layout, is_immediate=may_commit):
             self.require_usable()
+            had_data = layers.size > 0
             saved = commit.savepoint() if (may_commit or size < layers.dirty.kept) and not is_resent else None
             is_delayed = not size and layout is not None and self._start_from(layout, commit)
             first = layers.frozen or layers.dirty
@@ -516,6 +574,7 @@ class Content:
             may_merge = self.is_late and not (commit.is_in_flight or commit.history.is_guarded)
             if may_merge and size > layers.dirty.size and self._services.has_writers(self.node):
                 commit.record_write()
+            self._is_rewrite |= not size and (had_data or layers.base.size > 0)
             layers.truncate(size, draft)
         hidden = None if is_delayed else hidden
         if is_due or is_immediate or hidden is not None:
@@ -591,7 +650,7 @@ class Content:
         layers, appended = self._layers, self._layers.appended
         self._check_size(self.size + len(data))
         if not appended.is_continued_by(thread):
-            self._make_room()
+            self._make_room(self.size + len(data))
         while True:
             with self._lock:
                 self.require_usable()
@@ -768,6 +827,10 @@ class Content:
         """Wait until no other thread holds the commit lock."""
         with self._prepare_changes().lock:
             pass
+
+    def retry(self) -> None:
+        """Commit, for a caller that does not report an error to the file's writer."""
+        self._prepare_changes().run()
 
     def commit_quietly(self) -> bool:
         """Commit, and return whether that succeeded. After a failure the file stays dirty."""

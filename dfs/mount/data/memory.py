@@ -27,6 +27,8 @@ class Memory:
     def __init__(self, size_max: int) -> None:
         self._size_max = size_max
         self._size = 0
+        self._failed: dict[object, int] = {}  # by file: the part of `_size` that it held when its commit failed
+        self._failed_size = 0  # their sum
         self._lock = threading.Lock()
         self._blocks: OrderedDict[object, Block] = OrderedDict()  # by owner, oldest first
         self.read_buffers = BufferPool(WRITE_SIZE_MAX, READ_BUFFERS)
@@ -36,10 +38,30 @@ class Memory:
         with self._lock:
             self._size += growth
 
+    def set_failed(self, file: object, size: int) -> None:
+        """Record how much of the dirty data belongs to a file whose commit has failed."""
+        with self._lock:
+            self._failed_size += size - self._failed.pop(file, 0)
+            if size:
+                self._failed[file] = size
+
+    @property
+    def is_scarce(self) -> bool:
+        """Whether failed commits hold half of the memory."""
+        return 2 * self._failed_size >= self._size_max
+
     @property
     def is_full(self) -> bool:
-        """Whether a writer must commit before it continues."""
-        return self._size >= self._size_max
+        """Whether a writer must commit before it continues. Failed commits leave the others a reserve."""
+        if self._size < self._size_max:
+            return False
+        reserve = min(self._size_max, OVERDRAFT_SIZE) // 2
+        return self._size >= min(self._failed_size, self._size_max) + reserve
+
+    @property
+    def is_nearly_exhausted(self) -> bool:
+        """Whether the first writes after a truncation might be refused."""
+        return self._size >= self._size_max + OVERDRAFT_SIZE * 3 // 4
 
     @property
     def is_exhausted(self) -> bool:

@@ -10,6 +10,7 @@ from dfs.mount.data.abandoned import AbandonedFiles
 from dfs.mount.data.appenders import Appenders
 from dfs.mount.data.copies import Copies
 from dfs.mount.data.memory import Memory
+from dfs.mount.data.refusals import Refusals
 from dfs.mount.handover.state import HandoverState
 from dfs.mount.remote.client import MountClient
 from dfs.mount.remote.fencing import Scope
@@ -47,4 +48,5 @@ class Services:
     has_writers: Callable[[Node], bool]
     is_writer_running: Callable[[Node], bool]
     pods: Pods
+    refusals: Refusals
     failed: set[Scoped] = field(default_factory=set)

@@ -113,7 +113,8 @@ class FileIo:
             if request == header.unique:  # else the previous daemon has checked, and may have the data
                 self._files.require_end(file.content, offset)
             file.content.end_append(header.pid)
-            file.content.write(offset, data, file.draft.for_write(time.monotonic()))
+            is_mapped = bool(write_flags & k.WRITE_FROM_CACHE)
+            file.content.write(offset, data, file.draft.for_write(time.monotonic()), is_mapped=is_mapped)
             if file.is_direct:
                 note_direct_write(file.node)
         elif request == header.unique or request not in self._handover.appended:  # else the previous daemon has it
@@ -150,6 +151,8 @@ class FileIo:
             file = self._files.by_handle(handle)
             content = file.content
             content.require_usable()
+            if not size and not file.is_nonblocking:  # truncate(1) opens with O_NONBLOCK, and no data follows
+                content.admit_rewrite()
             content.add_writer(session_of(caller.pid))
             layout = None if size else self._files.layout(content.node)
             status = self._update(content) if layout is None else layout.status
@@ -219,10 +222,20 @@ class FileIo:
         self._nodes.cache_change(content.node, status, asked_s)
         content.update_after_change(status)
 
+    def _check_replacement(self, source: Content, target: Content) -> None:
+        """Make the kernel write a copy that the quota would refuse, so that the target is not emptied on its own."""
+        growth = source.size - target.status.size
+        if target.is_only_emptied and growth > 0 and not self._handover.calls.pending:
+            try:
+                self._files.refusals.check_growth(target.node, growth, target.status.replication)
+            except errors.QuotaExceeded:
+                raise os_error(errno.EOPNOTSUPP) from None
+
     def _copy(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         """Append a whole file to another one by sharing its chunks, as `cp` requests. For any other range, EOPNOTSUPP
         makes the kernel copy the bytes."""
         handle, offset, _, target_handle, target_offset, length, _ = body
+        self._check_replacement(self._files.by_handle(handle).content, self._files.by_handle(target_handle).content)
         for one in handle, target_handle:
             self._files.by_handle(one).commit(header)
         source, target, asked_s = self._refreshed(handle), self._refreshed(target_handle), time.monotonic()

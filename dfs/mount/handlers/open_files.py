@@ -27,6 +27,7 @@ from dfs.mount.data.copies import Copies
 from dfs.mount.data.memory import Memory
 from dfs.mount.data.page_cache import PageFollower
 from dfs.mount.data.prefetch import Prefetcher
+from dfs.mount.data.refusals import Refusals
 from dfs.mount.data.services import Pods, Services
 from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.credentials import (
@@ -65,6 +66,7 @@ class OpenFile:
         "is_direct",
         "is_emptied",
         "is_flush_deferred",
+        "is_nonblocking",
         "is_writable",
         "losses_reported",
         "node",
@@ -82,6 +84,7 @@ class OpenFile:
         self.has_written = False
         self.is_appending = bool(flags & os.O_APPEND)
         self.is_direct = bool(flags & os.O_DIRECT)  # it bypasses the page cache
+        self.is_nonblocking = bool(flags & os.O_NONBLOCK)
         self.is_emptied = bool(flags & os.O_TRUNC)  # until the first FLUSH
         self.is_flush_deferred = False  # the last FLUSH left a truncation uncommitted
         self.losses_reported = len(content.losses)
@@ -149,6 +152,7 @@ class OpenFiles:
         self._appenders = Appenders(client, chunk_size)
         self.abandoned = AbandonedFiles(handover, nodes)
         self.copies = Copies(client, nodes, handover, memory, chunk_size)
+        self.refusals = Refusals(client, memory, self._retry)
         self._services = Services(
             client,
             nodes,
@@ -163,6 +167,7 @@ class OpenFiles:
             on_new_attributes=lambda node: notify(k.invalidate_inode(node.id, with_pages=False)),
             has_writers=lambda node: (content := contents.get(node)) is not None and bool(self._writers(content)),
             pods=pods,
+            refusals=self.refusals,
             is_writer_running=self._is_writer_running,
         )
         self._metadata = names.metadata
@@ -171,7 +176,7 @@ class OpenFiles:
         self._files: dict[int, OpenFile] = {}
         self._retrying: set[Content] = set()  # closed files that are still dirty; each counts as one user
         self._is_closed = False
-        self._queued: set[object] = set()  # the subjects of the background tasks that have not started
+        self._queued: set[object] = set()  # the subjects of the background tasks that have not ended
         self.handlers: dict[type[k.Body], Handler] = {
             k.Create: self._create,
             k.CreateTemporary: self._create_temporary,
@@ -270,10 +275,16 @@ class OpenFiles:
     ) -> tuple[bytes, Node, FileStatus]:
         """Create a file; return the entry reply, the node and the status."""
         self._names.check_new_name(header, parent, name)
+        if not header.unique & k.RESENT:  # else the file may exist
+            self.refusals.check_new_file(parent)
         new, asked_s = self._names.new_attributes(header, parent, mode, umask), time.monotonic()
         if device:  # only stored: the mount is nodev
             new = structs.replace(new, xattrs=(*new.xattrs, (DEVICE_XATTR, device.encode())))
-        status = self._client.create_entry(parent.entry_path(name), new)
+        try:
+            status = self._client.create_entry(parent.entry_path(name), new)
+        except errors.QuotaExceeded as error:
+            self.refusals.record_error(error)
+            raise
         return *self._names.created(parent, name, status, asked_s), status
 
     def _open_created(self, header: k.Header, node: Node, flags: int, status: FileStatus) -> bytes:
@@ -316,6 +327,8 @@ class OpenFiles:
                 if not (is_write_only or flags & os.O_TRUNC):
                     self._require_size(header, node, revision[1], asked_s)
                 self._names.require_named(header, node, status)
+            if flags & os.O_TRUNC and not is_read_only:
+                content.admit_rewrite()
             content.is_writable |= not is_read_only
             if not is_read_only:
                 self._metadata.opened(content, content.status)
@@ -615,7 +628,9 @@ class OpenFiles:
             content.commit_quietly()
 
     def _contents_of(self, inode: int) -> list[Content]:
-        return [content for node in self._nodes.with_inode(inode) if (content := self._contents.get(node)) is not None]
+        node = self._nodes.by_number(inode)
+        content = None if node is None else self._contents.get(node)
+        return [] if content is None else [content]
 
     def discard_dirty(self, lost: list[Scope], error: errors.DfsError) -> None:
         """Discard the dirty data of files with lost locks, and of the other files that depend on those locks unless
@@ -710,7 +725,8 @@ class OpenFiles:
         now_s, contents = time.monotonic(), tuple(self._contents.values())
         self._pages.follow(contents)
         tasks: dict[object, Callable[[], object]] = {self._appenders: self._appenders.close_idle}
-        tasks |= {content: partial(self._commit_late, content) for content in contents if content.is_due(now_s)}
+        due = [content for content in contents if content.is_due(now_s) and not self._awaits_data(content)]
+        tasks |= {content: partial(self._commit_late, content) for content in due}
         if self.copies.is_due(now_s):
             tasks[self.copies] = self.copies.retry_quietly
         for content in tuple(self._retrying):
@@ -721,6 +737,14 @@ class OpenFiles:
             if key not in self._queued:
                 self._queued.add(key)
                 self._background.submit(self._run, key, task)
+
+    def _awaits_data(self, content: Content) -> bool:
+        """Return whether a truncation must wait for its data, because the cluster may refuse that."""
+        return content.is_only_emptied and self.refusals.may_lack_room(content.node) and bool(self._writers(content))
+
+    def _retry(self, node: Node) -> None:
+        if (content := self._contents.get(node)) is not None and not self._drop_if_deleted(content):
+            content.retry()
 
     def _commit_late(self, content: Content) -> None:
         if not self._drop_if_deleted(content):
@@ -750,9 +774,11 @@ class OpenFiles:
         self._nodes.forget(content.node.id, 1)
 
     def _run(self, key: object, task: Callable[[], object]) -> None:
-        self._queued.discard(key)
-        if not self._is_closed:
-            task()
+        try:
+            if not self._is_closed:
+                task()
+        finally:  # only now, so that a file whose commit hangs takes one thread
+            self._queued.discard(key)
 
     def close(self) -> None:
         """Commit the dirty data after the unmount, and keep what fails. No attempt starts after `SHUTDOWN_S`."""

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import pytest
 
+from dfs.client.write.upload import NO_CALL
 from dfs.net import messages as m
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.mount.machine import MANUAL_FEED, Machine
@@ -60,7 +61,7 @@ class CountedMachine(Machine):
             return ask(message, *arguments, **options)
 
         def counted_change(build: Any, *arguments: Any) -> Any:
-            self.calls[type(build(None)).__name__] += 1
+            self.calls[type(build(NO_CALL)).__name__] += 1
             return change(build, *arguments)
 
         tap.ask, tap.change = counted_ask, counted_change
