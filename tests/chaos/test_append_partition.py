@@ -56,7 +56,7 @@ def head_of_tail(client: DfsClient, other_than: bytes = b"") -> tuple[str, bytes
     found: list[tuple[str, bytes]] = []
 
     def is_open() -> bool:  # no tail is open between a seal and the next append
-        reply = client._ask(Locate(PATH), LocateReply)
+        reply = client._ask(Locate(PATH, takes_inline=True), LocateReply)
         found[:] = [(reply.servers[tail.chain[0]].name, tail.handle) for tail in reply.tail]
         return bool(found) and found[0][1] != other_than
 

@@ -53,10 +53,8 @@ class Diagnosis:
         reports: Reports,
         leadership: Leadership,
         key: ClusterKey,
-        _inline: object = None,
-        monitor: ReplicationMonitor | None = None,
+        monitor: ReplicationMonitor,
     ) -> None:
-        assert monitor is not None
         self._monitor = monitor
         self._state, self._view, self._reports, self._key = state, view, reports, key
         self._leadership, self._config, self._clock = leadership, leadership.config, leadership.clock

@@ -16,11 +16,7 @@ NOT_REACHED: Final = (errors.ConnectionFailed, errors.DeadlineExceeded, errors.A
 
 
 class DiskCalls:
-    def __init__(
-        self, _state: object = None, connections: Connections | None = None, clock: Clock | None = None
-    ) -> None:
-        assert connections is not None
-        assert clock is not None
+    def __init__(self, connections: Connections, clock: Clock) -> None:
         self._connections, self._clock = connections, clock
 
     def token(self) -> bytes:

@@ -25,6 +25,8 @@ class Mutation(Message, frozen=True, array_like=True):
 
 
 RETIRED: dict[int, str] = {  # type codes used by earlier releases; the reply is `unsupported`
+    0x0195: "FindFiles",
+    0x0196: "FindFilesReply",
     0x0430: "LendMemory",
     0x0431: "LendMemoryReply",
     0x0432: "WriteLent",

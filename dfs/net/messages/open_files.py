@@ -7,7 +7,6 @@
 from dfs.net import parts as p
 from dfs.net.messages.base import Message, Mutation, message
 
-FOUND_FILES_MAX = 1000  # in one FindFiles
 HOLDER_LEASE_MS = 60_000  # the lease duration: other clients can take a holder's locks after this long without renewal
 RETENTION_MS = 3 * 24 * 3_600_000  # how long the locks and deleted open files of a silent client are kept: a weekend
 
@@ -98,36 +97,6 @@ class ListLocks(Message, frozen=True, array_like=True):
 @message(0x0198)
 class ListLocksReply(Message, frozen=True, array_like=True):
     locks: tuple[p.FileLock, ...]
-
-
-class SeenFile(p.Part, frozen=True, array_like=True):
-    """The last known path of a file. `inodes` has the file's inode, then those of its ancestors, innermost first."""
-
-    path: str
-    inodes: tuple[int, ...]
-
-
-@message(0x0195)
-class FindFiles(Message, frozen=True, array_like=True):
-    """Find the current paths of files that other clients may have recently renamed or deleted. Reply: FindFilesReply.
-
-    `as_of_us` is a timestamp from an earlier reply. As far as the client knows, each file has had its given path since
-    then.
-    """
-
-    files: tuple[SeenFile, ...]
-    as_of_us: int = 0
-
-
-@message(0x0196)
-class FindFilesReply(Message, frozen=True, array_like=True):
-    """For each file, its current path, "" if it was deleted, or None if that is unknown.
-
-    `as_of_us` is the time of this reply according to the clock of the replicated state.
-    """
-
-    paths: tuple[str | None, ...]
-    as_of_us: int = 0
 
 
 @message(0x019C)

@@ -189,7 +189,7 @@ class AppendChaos:
 
 def locate(client: DfsClient, path: str) -> LocateReply:
     """Send a Locate request for a file to the leader."""
-    return client._ask(Locate(path), LocateReply)
+    return client._ask(Locate(path, takes_inline=True), LocateReply)
 
 
 def check_replicas_alike(cluster: ClusterUnderTest, client: DfsClient) -> None:

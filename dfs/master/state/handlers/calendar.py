@@ -7,8 +7,7 @@ leaders add the offset to their wall clock (docs/internals/masters.md).
 
 Moving the state clock back would make new handles sort before those of orphans, and leave a backup from the future as
 the newest. Tokens and the audit log use the wall clock, and leases use elapsed time, so a reset affects neither. The
-offset is part of checkpoints, backups and exports. A mount of an earlier release may show outdated attributes of a file
-that it has cached with a ctime in the future.
+offset is part of checkpoints, backups and exports.
 """
 
 from dfs.errors import InvalidArgument

@@ -74,13 +74,6 @@ def test_holder_upgrades_ahead_of_the_waiter_that_it_blocks(file: File) -> None:
     assert [file.take(name) for name in "aBA"] == [True, False, True]
 
 
-def test_polling_client_of_an_earlier_release_gets_its_turn(file: File) -> None:
-    assert [file.take("A"), file.take("B", None), file.take("C", None), file.poll("C", None)] == [True] + [False] * 3
-    file.unlock("A")
-    assert not file.take("A")
-    assert file.take("C", None), "B has not polled, so it does not wait"
-
-
 def test_delegation_of_a_file_with_waiters_is_recalled_at_once(file: File) -> None:
     assert [file.take(name) for name in "AB"] == [True, False]
     file.unlock("A")

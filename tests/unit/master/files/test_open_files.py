@@ -1,4 +1,4 @@
-"""The leader's side of feature level 3: open files, the change feed by inode, tails by inode, and file times."""
+"""The leader's side of open files, the change feed by inode, tails by inode, and file times."""
 
 import asyncio
 import functools
@@ -183,10 +183,10 @@ async def test_new_tail_waits_for_pending_change_to_another_name():
     assert [error.code for error in errors] == ["deadline_exceeded"]
 
 
-@pytest.mark.parametrize(("level", "reported", "is_early"), [(LEVEL, 5, True), (LEVEL, 4, False), (2, 5, False)])
+@pytest.mark.parametrize(("reported", "is_early"), [(5, True), (4, False)])
 @in_loop
-async def test_seal_uses_time_of_last_record_if_it_was_reported(level, reported, is_early):
-    cluster = await Cluster().start(level)
+async def test_seal_uses_time_of_last_record_if_it_was_reported(reported, is_early):
+    cluster = await Cluster().start()
     clock, handle = cluster.trio.clock, (await cluster.trio.ask(m.OpenTail("/log", True))).tail.handle
     clock.advance(2)
     await cluster.trio.ask(m.TailReport(cluster.server.server_id, (HeldTail(handle, reported),)))

@@ -62,9 +62,9 @@ def test_attributes_are_in_the_fields_that_the_restrictions_of_a_key_cover() -> 
 
 
 @pytest.mark.parametrize("decorator", [mutation, leader_command, read, request])
-def test_no_property_has_a_default(decorator: Callable[..., Any]) -> None:
+def test_no_property_but_the_level_has_a_default(decorator: Callable[..., Any]) -> None:
     _, *properties = inspect.signature(decorator).parameters.values()
-    assert {(one.kind, one.default) for one in properties} == {
+    assert {(one.kind, one.default) for one in properties if one.name != "since"} == {
         (inspect.Parameter.KEYWORD_ONLY, inspect.Parameter.empty)
     }
 

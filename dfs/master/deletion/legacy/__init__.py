@@ -1,1 +1,0 @@
-"""Support for the backup records of earlier releases."""

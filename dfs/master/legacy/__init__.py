@@ -1,1 +1,0 @@
-"""Code that only serves the clients of earlier releases."""
