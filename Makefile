@@ -19,7 +19,7 @@ PYTEST = $(BIN)/python -m pytest -q --dist loadscope --no-loadscope-reorder \
 	$(addprefix --ignore=,$(STATIC_TESTS)) $(if $(ARGS)$(AREA),,--junitxml=$(JUNIT)/$@.xml)
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-long test-full durations programs compat flaky sim sim-raft chaos swarm deployment container kubernetes tools windows fuzz report check format docs bench performance newest clean
+.PHONY: help demo test test-long test-full durations programs flaky sim sim-raft chaos swarm deployment container kubernetes tools windows fuzz report check format docs bench performance newest clean
 .PHONY: check-workflows test-client release-wheel release-image release-chart release-registry release-github
 
 ##@ Daily work
@@ -93,9 +93,6 @@ durations: $(VENV)/.dev ## update tests/durations.txt from the reports of comple
 flaky: $(VENV)/.dev ## run the test modules changed since BASE=main, or ARGS, N=3 times while pausing their daemons; SEED=7
 	@$(BIN)/python -m tests.support.flaky --base $(or $(BASE),main) --count $(or $(N),3) --jobs $(or $(JOBS),4) \
 		$(if $(SEED),--seed $(SEED)) -- $(ARGS)
-
-compat: $(VENV)/.dev ## run the public-interface tests of all earlier releases, or of RELEASE=e75988ad, against this code
-	@$(BIN)/python -m tests.compat.release_tests.run $(if $(RELEASE),--release $(RELEASE)) --jobs $(or $(JOBS),3) -- $(ARGS)
 
 test-client: ## install the wheel and run the client's contract tests on this system: Linux, macOS or Windows
 	@$(PYTHON) -m tests.support.native_client $(VENV)/client $(ARGS)

@@ -11,8 +11,4 @@ if sys.version_info < (3, 15):  # noqa: UP036 - pip does not check an editable i
         " install dfs again with Python 3.15, as its README describes"
     )
 
-from dfs.moved import MovedModules
-
 __version__ = "0.8.0"
-
-sys.meta_path.append(MovedModules())

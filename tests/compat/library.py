@@ -1,103 +1,74 @@
-"""Extracts and compares the library's public API: classes, methods, fields, functions and errors."""
+"""Extracts the part of the library that the manual shows, and compares it with the library of today."""
 
 import importlib
 import inspect
-from collections.abc import Callable
+import pkgutil
+import re
+from collections.abc import Callable, Iterator
 from typing import Any
 
 type Parameter = list[Any]  # [name, "place" (positional) or "name" (keyword-only), whether it is optional]
-type Surface = dict[str, Any]  # by attribute: "value" for a field, or the parameters of a method
+type Surface = dict[str, Any]  # by "module:name": "value", the parameters of a function, or the facts of an error
 
-CLASSES = {  # by import path; includes the classes that public methods accept or return
-    "dfs.client": "Appender ClusterAccess DfsClient DfsFile DfsWriter FileChecksum FileStatus NewAttributes ObjectTree"
-    " ReadRules DeletedVersion LockReport RestoreStep WatchEvent"
-    " DefaultRetention Stamp Version VersionLock VersioningSettings VersioningStatus VersionsReport",
-    "dfs.client.appender": "Appender",
-    "dfs.client.open_file": "DfsFile",
-    "dfs.client.writer": "DfsWriter",
-    "dfs.client.transactions": "Transaction",
-    "dfs.client.snapshots": "Snapshots Change",
-    "dfs.client.quotas": "Quotas",
-    "dfs.client.admin": "ClusterAdmin HandOver MasterAnswer",
-    "dfs.client.servers": "ServerAdmin",
-    "dfs.client.inspection": "Inspection NodeAnswer",
-    "dfs.client.packs": "PackEvents PackItem",
-    "dfs.client.unpacking": "UnpackEvents UnpackItem",
-    "dfs.client.repacking": "RepackReport",
-    "dfs.client.chunk_reads": "ReadCounts",
-    "dfs.client.keys": "Keys",
-    "dfs.client.objects": "FileRange KeyPage KeyVersion ObjectTree VersionPage",
-    "dfs.client.calls.erasure": "Erasure",
-    "dfs.client.calls.versions": "Version",
-    "dfs.client.versioning.api": "Versioning",
-    "dfs.mirror": "Promotion PullEvents PullResult Retention",
-    "dfs.net.key_file": "KeyFile",
-    "dfs.net.messages": "ErasurePolicy ErasureStatus ErasureUsage FileRange GroupCount KeyRecord ScheduleStatus"
-    " ChangedRange DeletedVersion MirrorStatus SnapshotSpace SnapshotUsage",
-    "dfs.testing.clock": "FakeClock",
-    "dfs.testing.cluster": "ClusterUnderTest",
-    "dfs.testing.memory_client": "MemoryClient",
-    "dfs.fsspec": "DfsFileSystem",
-    "dfs.config": "ClusterConfig MasterConfig ChunkServerConfig",
-    "dfs.net.parts": "FileStatus TrashEntry SnapshotStatus QuotaStatus ServerStatus ServerInfo DiskReport SpaceStatus"
-    " HealingStatus BalanceStatus MasterStatus CheckpointStatus HealingRules NewAttributes StartProgress",
-}
-FUNCTIONS = {
-    "dfs.config": "load_config find_config",
-    "dfs.client.unpacking": "is_packable",
-    "dfs.mirror": "promote pull",
-    "dfs.paths": "decode_name encode_name from_local to_local",
-    "dfs.testing.cluster": "wait_until",
-}
 CONSTRUCTED_BY_USERS = (
-    "ClusterAccess DfsClient DfsFileSystem NewAttributes PackEvents PackItem ReadRules UnpackEvents UnpackItem"
-    " ClusterUnderTest FakeClock FileRange MemoryClient Retention DefaultRetention DeletedVersion VersionLock"
+    "ClusterAccess DfsClient NewAttributes PackEvents PackItem ReadRules UnpackEvents UnpackItem"
+    " ClusterUnderTest FileRange MemoryClient Retention DefaultRetention DeletedVersion VersionLock"
 )
 
 
-def library_surface() -> dict[str, Surface]:
-    """Return the public API by qualified name. A missing class or function has an empty surface."""
-    found: dict[str, Surface] = {}
-    for module, names in CLASSES.items():
-        for name in names.split():
-            kind = getattr(importlib.import_module(module), name, None)
-            found[f"{module}.{name}"] = (
-                {} if kind is None else _class_surface(kind, is_made=name in CONSTRUCTED_BY_USERS.split())
-            )
-    for module, names in FUNCTIONS.items():
-        for name in names.split():
-            function = getattr(importlib.import_module(module), name, None)
-            found[f"{module}.{name}"] = {} if function is None else {"()": _parameters(function)}
-    errors = importlib.import_module("dfs.errors")
-    for name, kind in vars(errors).items():
-        if isinstance(kind, type) and issubclass(kind, errors.DfsError):
-            found[f"dfs.errors.{name}"] = _error_surface(kind)
-    return found
-
-
-def _error_surface(kind: Any) -> Surface:
-    bases = [base.__name__ for base in kind.__mro__ if base.__module__ == "builtins" and base is not object]
-    return {"code": kind.code, "bases": bases, "retry": hasattr(kind, "retry")}
-
-
-def _class_surface(kind: type, *, is_made: bool) -> Surface:
-    declared = ("__struct_fields__", "__dataclass_fields__", "_fields")  # the last is that of a named tuple
-    fields = [field for name in declared for field in getattr(kind, name, ())]
-    surface: Surface = {field: "value" for field in fields if not field.startswith("_")}
-    if is_made:
-        surface["()"] = _parameters(kind)
-    own = {name for base in kind.__mro__ if base.__module__.startswith("dfs") for name in vars(base)}
-    for name in sorted(own - surface.keys()):
-        value = inspect.getattr_static(kind, name)
-        if name.startswith("_"):
-            continue
-        if isinstance(value, property):
-            surface[name] = "value"
-        elif isinstance(value, classmethod | staticmethod):
-            surface[name] = _parameters(value.__func__)
-        elif inspect.isfunction(value):
-            surface[name] = _parameters(value)
+def documented_surface(manual: str) -> Surface:
+    """Return the classes, functions and members of the public modules that library.md names."""
+    code = " ".join(re.findall(r"(?m)^### .*|```(?s:.*?)```|`.*?`", manual))
+    words = set(re.findall(r"\w+", re.sub(r"  # .*", "", code)))
+    surface: Surface = {}
+    for module_name in _public_modules(manual):
+        module = importlib.import_module(module_name)
+        exported = getattr(module, "__all__", ())
+        for name in sorted(words & {*dir(module), *exported}):
+            value = getattr(module, name)
+            is_defined_here = f"{getattr(value, '__module__', '')}.".startswith(f"{module_name}.")
+            if not callable(value) or not (is_defined_here or name in exported):
+                continue
+            surface[f"{module_name}:{name}"] = _describe(value)
+            if isinstance(value, type) and not issubclass(value, BaseException):
+                members = _members(value)
+                surface |= {f"{module_name}:{name}.{member}": members[member] for member in members if member in words}
     return surface
+
+
+def _public_modules(manual: str) -> Iterator[str]:
+    section = manual.split("\n## Public modules\n")[1].split("\n## ", maxsplit=1)[0]
+    first_column = " ".join(re.findall(r"(?m)^\| (.*?) \|", section))
+    for name in re.findall(r"`(dfs\.[\w.*]+)`", first_column):
+        if name.endswith(".*"):
+            package = importlib.import_module(name.removesuffix(".*"))
+            yield from (module.name for module in pkgutil.iter_modules(package.__path__, name.removesuffix("*")))
+        else:
+            yield name
+
+
+def _describe(value: Any) -> Any:
+    if not isinstance(value, type):
+        return _parameters(value)
+    if issubclass(value, BaseException):
+        bases = [base.__name__ for base in value.__mro__[1:-1]]
+        return {"code": value.code, "bases": bases}
+    return _parameters(value) if value.__name__ in CONSTRUCTED_BY_USERS.split() else "value"
+
+
+def _members(kind: type) -> Surface:
+    declared = ("__struct_fields__", "__dataclass_fields__", "_fields")  # the last is that of a named tuple
+    members: Surface = {field: "value" for name in declared for field in getattr(kind, name, ())}
+    own = {name for base in kind.__mro__ if base.__module__.startswith("dfs") for name in vars(base)}
+    for name in sorted(own - members.keys()):
+        value = inspect.getattr_static(kind, name)
+        if isinstance(value, property):
+            members[name] = "value"
+        elif isinstance(value, classmethod | staticmethod):
+            members[name] = _parameters(value.__func__)
+        elif inspect.isfunction(value):
+            members[name] = _parameters(value)
+    return {name: member for name, member in members.items() if not name.startswith("_")}
 
 
 def _parameters(function: Callable[..., Any]) -> list[Parameter]:
@@ -105,32 +76,37 @@ def _parameters(function: Callable[..., Any]) -> list[Parameter]:
     return [
         [
             name,
-            "name" if one.kind is one.KEYWORD_ONLY else "place",
-            one.default is not one.empty or one.kind in optional,
+            "name" if parameter.kind is parameter.KEYWORD_ONLY else "place",
+            parameter.default is not parameter.empty or parameter.kind in optional,
         ]
-        for name, one in inspect.signature(function).parameters.items()
+        for name, parameter in inspect.signature(function).parameters.items()
         if name not in ("self", "cls")
     ]
 
 
-def breaking_changes(before: dict[str, Surface], after: dict[str, Surface]) -> list[str]:
-    """Report the changes from `before` to `after` that could break an existing program."""
-    found = []
-    for name, surface in before.items():
-        if not after.get(name):
-            found.append(f"{name} was removed")
-            continue
-        for attribute, old in surface.items():
-            new = after[name].get(attribute)
-            if new is None:
-                found.append(f"{name}.{attribute} was removed")
-            elif attribute == "code" and new != old:
-                found.append(f"the code of {name} is {new}, was {old}")
-            elif attribute == "bases":
-                found += [f"{name} no longer derives from {base}" for base in old if base not in new]
-            elif isinstance(old, list):
-                found += [f"{name}.{attribute}: {line}" for line in _signature_breaks(old, new)]
-    return found
+def breaking_changes(recorded: Surface) -> list[str]:
+    """Report the differences from a recorded surface that could break an existing program."""
+    return [f"{name}: {line}" for name, before in recorded.items() for line in _breaks(before, _current(name))]
+
+
+def _current(qualified_name: str) -> Any:
+    module_name, _, path = qualified_name.partition(":")
+    name, _, member = path.partition(".")
+    value = getattr(importlib.import_module(module_name), name, None)
+    if value is None:
+        return None
+    return _members(value).get(member) if member else _describe(value)
+
+
+def _breaks(before: Any, after: Any) -> list[str]:
+    if after is None:
+        return ["was removed"]
+    if isinstance(before, list):
+        return _signature_breaks(before, after)
+    if isinstance(before, dict):
+        found = [f"no longer derives from {base}" for base in before["bases"] if base not in after["bases"]]
+        return found + ([] if before["code"] == after["code"] else [f"has the code {after['code']}"])
+    return []
 
 
 def _signature_breaks(before: list[Parameter], after: Any) -> list[str]:

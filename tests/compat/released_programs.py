@@ -1,4 +1,4 @@
-"""Runs the programs in tests/compat/programs, which were written for earlier releases."""
+"""Runs the programs in tests/compat/programs, which follow the manual of the last release."""
 
 import subprocess
 import sys
@@ -10,7 +10,7 @@ PROGRAM_WAIT_S = 100
 
 
 def check_program_works(dfs: Commands, cluster_ini: Path, program: Path) -> None:
-    """Run a program written for an earlier release with the library that `dfs` uses."""
+    """Run a program with the library that `dfs` uses."""
     done = subprocess.run(
         [sys.executable, "-P", program, cluster_ini, f"/{program.stem}"],
         env=dfs.environment,

@@ -2,18 +2,18 @@
 
 To record a release:
 
-1. Extend the archive with every table and record that the format has gained, as sixth_release.py does. List new public
-   classes in library.py, and new commands in tests/data/compat/calls-v8.txt. Add the public modules that are new in
-   docs/reference/library.md to tests/data/compat/import-paths.txt.
-2. In a checkout of the release, run these. The archive of a release never changes afterwards.
+1. Extend the archive with every table and record that the format has gained, as sixth_release.py does. Add the new
+   commands to tests/data/compat/calls.txt, and the new keys to a copy of the newest cluster-v*.ini there.
+2. In a checkout of the release, run these. The archive and the logs of a release never change afterwards.
 
        python tests/compat/store.py v8                  # archive a cluster's data
-       python tests/compat/test_public_surface.py v8    # record the API
+       python -m tests.support.tools.replay_logs        # record logs of its feature level
+       python tests/compat/test_public_surface.py       # replace the record of the public interface
        python tests/compat/test_fields_only_grow.py     # record all message and storage fields
 
-3. Add its commit to `RELEASES`. That moves the previous release's data and upgrade to `make test-full`.
+3. Add its commit to `RELEASES`.
 4. Set the next version in dfs/__init__.py and deploy/helm/dfs/Chart.yaml, and begin its section in CHANGELOG.md.
-5. Run `make docs` and test_fields_only_grow.py again, and check that `make compat` runs the release's tests.
+5. Run `make docs` and test_fields_only_grow.py again. dfs/rules/feature_level.py has the steps for the next level.
 """
 
 import contextlib

@@ -1,16 +1,16 @@
-"""Programs written against an earlier release keep working: library, CLI, --json output and cluster.ini.
+"""A program that follows the manual of the last release keeps working: library, commands, JSON and cluster.ini.
 
-tests/data/compat records each release's interface: surface-v*.json (library API, command options and JSON keys),
-calls-v*.txt (command lines with their exit codes) and cluster-v*.ini (all configuration keys). programs/library_v*.py
-exercises the library features that each release added. `python tests/compat/test_public_surface.py v7` records the
-interface of a new release.
+tests/data/compat records what that manual shows: surface.json has the library, the options and the JSON keys, and
+calls.txt has command lines with their exit codes. programs/library_program.py uses the library. To break something on
+purpose, write the upgrade step in CHANGELOG.md, and delete it from the record.
+
+`python tests/compat/test_public_surface.py` records a new release.
 """
 
 import json
 import os
 import re
 import shlex
-import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -22,48 +22,54 @@ from dfs.admin.local.cluster import LocalCluster
 from tests.compat.clusters import give_free_ports, running, wait_settled
 from tests.compat.command_line import Shape, command_options, lost_keys, refused_options, shape
 from tests.compat.commands import ROOT, Commands, summary
-from tests.compat.library import breaking_changes, library_surface
+from tests.compat.library import breaking_changes, documented_surface
 from tests.compat.released_programs import check_program_works
 
 pytestmark = [pytest.mark.long, pytest.mark.guarantee("Existing programs keep working")]
 
 
 DATA = ROOT / "tests" / "data" / "compat"
-SURFACES = sorted(DATA.glob("surface-v*.json"))
-CALLS = sorted(DATA.glob("calls-v*.txt"))
+SURFACE = DATA / "surface.json"
 CLUSTERS = sorted(DATA.glob("cluster-v*.ini"))
-PROGRAMS = sorted((ROOT / "tests" / "compat" / "programs").glob("library_v*.py"))
+PROGRAM = ROOT / "tests" / "compat" / "programs" / "library_program.py"
 
 
-def recorded(what: str) -> list[dict[str, Any]]:
-    """Return one section of each release's recorded interface."""
-    return [json.loads(surface.read_text(encoding="utf-8"))[what] for surface in SURFACES]
+def recorded(section: str) -> dict[str, Any]:
+    return json.loads(SURFACE.read_text(encoding="utf-8"))[section]
 
 
 def test_library_keeps_every_released_method_and_field() -> None:
-    now = library_surface()
-    assert [line for before in recorded("library") for line in breaking_changes(before, now)] == []
+    assert breaking_changes(recorded("library")) == []
+
+
+def test_removed_or_changed_name_is_reported() -> None:
+    before = {
+        "dfs.client:DfsClient.gone": [],
+        "dfs.client:DfsClient.stat": [["name", "place", False]],
+        "dfs.errors:NotFound": {"code": "not_found", "bases": ["KeyError"]},
+    }
+    assert breaking_changes(before) == [
+        "dfs.client:DfsClient.gone: was removed",
+        "dfs.client:DfsClient.stat: parameter name was removed",
+        "dfs.client:DfsClient.stat: new required parameter path",
+        "dfs.errors:NotFound: no longer derives from KeyError",
+    ]
 
 
 def test_commands_keep_every_released_option(tmp_path: Path) -> None:
-    options: dict[str, list[Any]] = {}
-    for before in recorded("options"):
-        for command, known in before.items():
-            options[command] = options.get(command, []) + [one for one in known if one not in options.get(command, [])]
     with Commands(tmp_path / "cluster.ini") as dfs:
-        assert refused_options(dfs, options) == []
+        assert refused_options(dfs, recorded("options")) == []
 
 
 @pytest.mark.timeout(240)
-def test_programs_and_scripts_of_earlier_releases_still_work(tmp_path: Path) -> None:
+def test_programs_and_scripts_of_the_last_release_still_work(tmp_path: Path) -> None:
     cluster_ini = newest_cluster(tmp_path)
     with Commands(cluster_ini) as dfs, running(cluster_ini) as daemons:
         check_up_restarts_stopped_nodes(dfs, daemons)
-        for program in PROGRAMS:
-            check_program_works(dfs, cluster_ini, program)
+        check_program_works(dfs, cluster_ini, PROGRAM)
         shapes, wrong = run_calls(dfs, cluster_ini, tmp_path)
-        for before in recorded("json"):
-            wrong += [f"dfs {call}: {line}" for call in before for line in lost_keys(before[call], shapes.get(call))]
+        for call, before in recorded("json").items():
+            wrong += [f"dfs {call}: {line}" for line in lost_keys(before, shapes.get(call))]
         assert wrong == []
 
 
@@ -74,7 +80,7 @@ def check_up_restarts_stopped_nodes(dfs: Commands, daemons: LocalCluster) -> Non
 
 
 def run_calls(dfs: Commands, cluster_ini: Path, place: Path) -> tuple[dict[str, Shape], list[str]]:
-    """Run calls-v*.txt. Return the shapes of all JSON output, and the commands with an unexpected exit code."""
+    """Run calls.txt. Return the shapes of all JSON output, and the commands with an unexpected exit code."""
     work = prepare_directory(cluster_ini, place)
     shapes, wrong = {}, []
     for codes, words, stdin in calls():
@@ -95,7 +101,7 @@ def run_calls(dfs: Commands, cluster_ini: Path, place: Path) -> tuple[dict[str, 
 def calls() -> Iterator[tuple[list[str], str, bytes]]:
     """Yield the permitted exit codes, the command line and the stdin of each call."""
     stdin = b""
-    for line in (line for path in CALLS for line in path.read_text(encoding="utf-8").splitlines()):
+    for line in (DATA / "calls.txt").read_text(encoding="utf-8").splitlines():
         if line.startswith("< "):
             stdin = line[2:].encode().decode("unicode_escape").encode()
         elif re.match(r"\d", line):
@@ -131,19 +137,21 @@ def newest_cluster(place: Path) -> Path:
     return cluster_ini
 
 
-def write(version: str) -> None:
-    """Record the current interface as that of release `version`."""
-    surface = DATA / f"surface-{version}.json"
-    if surface.exists():
-        raise SystemExit(f"{surface} already exists and must not change; choose another version")
+def write() -> None:
+    """Record the current interface, with one line for each name or command."""
+    manual = (ROOT / "docs" / "reference" / "library.md").read_text(encoding="utf-8")
     with tempfile.TemporaryDirectory(prefix="dfs-surface-") as directory:
         cluster_ini = newest_cluster(Path(directory))
         with Commands(cluster_ini) as dfs, running(cluster_ini):
             shapes, wrong = run_calls(dfs, cluster_ini, Path(directory))
             assert not wrong, "\n".join(wrong)
-            found = {"library": library_surface(), "options": command_options(dfs), "json": shapes}
-    surface.write_text(json.dumps(found, indent=1, sort_keys=True) + "\n", encoding="utf-8")
+            found = {"library": documented_surface(manual), "options": command_options(dfs), "json": shapes}
+    sections = []
+    for section, entries in found.items():
+        lines = [f"{json.dumps(name)}: {json.dumps(entries[name], sort_keys=True)}" for name in sorted(entries)]
+        sections.append(f'"{section}": {{\n' + ",\n".join(lines) + "\n}")
+    SURFACE.write_text("{\n" + ",\n".join(sections) + "\n}\n", encoding="utf-8")
 
 
 if __name__ == "__main__":
-    write(sys.argv[1])
+    write()

@@ -3,12 +3,9 @@
 import subprocess
 import sys
 import zipfile
-from modulefinder import ModuleFinder
 from pathlib import Path
 
 import pytest
-
-from dfs.moved import MOVED
 
 pytestmark = pytest.mark.long
 
@@ -36,21 +33,6 @@ def test_wheel_built_from_the_sdist_shows_its_own_topics(tmp_path):
     with (site / "dfs/docs/admin/recovery.md").open("a") as page:
         page.write("\n[Installed](../reference/cli.md)\n")
     assert python("-m", "dfs", "help", "recovery", cwd=site).endswith("Installed (`dfs help reference/cli`)\n")
-
-
-def test_static_analysis_of_the_wheel_finds_the_former_module_paths(tmp_path):
-    """`modulefinder` reads files without importing them, as PyInstaller and type checkers do."""
-    site = tmp_path / "site"
-    with zipfile.ZipFile(build("wheel", ROOT, tmp_path)) as wheel:
-        wheel.extractall(site)
-    program = site / "program.py"
-    lines = [f"import {old} as old, {new} as new; assert old is new" for old, new in MOVED.items()]
-    program.write_text("\n".join([*lines, "import dfs; print(dfs.__file__)"]))
-    assert python("program.py", cwd=site).strip() == str(site / "dfs/__init__.py")
-    program.write_text("\n".join(f"import {old}" for old in MOVED))
-    finder = ModuleFinder([str(site)])
-    finder.run_script(str(program))
-    assert finder.modules.keys() >= {*MOVED, *MOVED.values()}
 
 
 def test_editable_wheel_points_to_the_repository(tmp_path):
