@@ -31,8 +31,6 @@ _IGNORED_NAMES: Final = frozenset({paths.SNAPSHOTS, HISTORY})
 
 def is_ignored(relative_path: str) -> bool:
     """Return whether a path belongs to an unfinished transfer, a snapshot or a versioned directory's history."""
-    if "/." not in f"/{relative_path}":  # fast path
-        return False
     if not _IGNORED_NAMES.isdisjoint(relative_path.split("/")):
         return True
     # The feed does not tell the type of an entry.
