@@ -25,10 +25,8 @@ from dfs.raft.wire import (
     RaftMessage,
     Refusal,
     Refused,
-    encode_greeting,
     encode_raft,
 )
-from dfs.rules.feature_level import LEVEL
 from dfs.runtime.clock import random_fraction
 from dfs.runtime.log import get_logger
 
@@ -50,9 +48,9 @@ class PeerHandler(Protocol):
     """The message filter, which admits peers and receives their messages."""
 
     def introduction(self) -> Introduction: ...
-    def refusal(self, peer: str, introduction: Introduction | None) -> tuple[Refusal, str] | None: ...
+    def refusal(self, peer: str, introduction: Introduction) -> tuple[Refusal, str] | None: ...
     def refused(self, reason: Refusal, why: str) -> Refused: ...
-    def link_made(self, peer: str, introduction: Introduction | None) -> None: ...
+    def link_made(self, peer: str, introduction: Introduction) -> None: ...
     def link_lost(self, peer: str) -> None: ...
     def received(self, peer: str, message: RaftMessage) -> None: ...
 
@@ -231,12 +229,12 @@ class RaftTransport:
             link.abort()
         elif link.sends_introduction:
             self._pending_links.add(link)
-            link.queue(0, encode_greeting(self.filter.introduction()))
+            link.queue(0, encode_raft(self.filter.introduction()))
             link.flush(self.durable)
         else:
-            self._check_introduction(link, None)
+            self._refuse(link, f"master {link.peer} supports only feature level 1: stop all nodes, and upgrade them")
 
-    def _check_introduction(self, link: Link, introduction: Introduction | None) -> None:
+    def _check_introduction(self, link: Link, introduction: Introduction) -> None:
         refusal = self.filter.refusal(link.peer, introduction)
         if refusal is None:
             self._establish(link, introduction)
@@ -245,12 +243,14 @@ class RaftTransport:
         if reason == Refusal.SET_BACK and self._heard_at_s(link.peer) > link.created_at_s:
             link.abort()  # both masters dialed, and the other connection has overtaken this introduction
             return
+        self._refuse(link, why)
+        link.queue(0, encode_raft(self.filter.refused(reason, why)))
+        link.flush(self.durable)
+
+    def _refuse(self, link: Link, why: str) -> None:
         self._pending_links.add(link)
         link.failure = AuthenticationFailed(why)
         self.link_refused(link, why)
-        if introduction is not None:
-            link.queue(0, encode_greeting(self.filter.refused(reason, why)))
-            link.flush(self.durable)
         asyncio.get_running_loop().call_later(REFUSED_RETRY_S, link.abort)  # keeps the peer from redialing until then
 
     def _heard_at_s(self, peer: str) -> float:
@@ -282,7 +282,7 @@ class RaftTransport:
         self._logged_at_s = {key: at_s for key, at_s in self._logged_at_s.items() if now - at_s < LOG_REPEAT_S}
         return self._logged_at_s.setdefault((peer, why), now) == now
 
-    def _establish(self, link: Link, introduction: Introduction | None) -> None:
+    def _establish(self, link: Link, introduction: Introduction) -> None:
         peer = link.peer
         self._pending_links.discard(link)
         link.welcome()
@@ -385,4 +385,4 @@ class RaftTransport:
                 _log.warning("raft_link_silent", peer=peer, address=link.address, silent_s=now - link.received_at_s)
                 link.abort()
             elif now - link.sent_at_s > PING_AFTER_S:
-                link.queue(0, encode_raft(Ping(self._journal.term, LEVEL)))
+                link.queue(0, encode_raft(Ping(self._journal.term)))
