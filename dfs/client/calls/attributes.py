@@ -89,7 +89,7 @@ class AttributeCalls(Caller):
         If the file exists, raise `AlreadyExists`; with `exclusive=False`, leave it unchanged and return its status.
         `parents` creates missing parent directories.
         """
-        path, new = paths.normalise(path), attributes or creator()
+        path, new = paths.normalise(path), with_creator(attributes) if attributes else creator()
         reply = self._change(lambda call: m.CreateFile(call, path, new, exclusive, parents), m.StatReply)
         return self._with_tail_size(reply, path)
 
