@@ -60,7 +60,7 @@ def _attributes_json(status: FileStatus) -> Json:
 def trash_entry_json(entry: TrashEntry) -> Json:
     times = {"deleted": utc_time(entry.deleted_ms), "expires": utc_time(entry.expires_ms)}
     return {
-        **fields(entry, "trash_id path size deleted_ms expires_ms"),
+        **fields(entry, "trash_id path size deleted_ms expires_ms key uid"),
         "type": entry.kind.name.lower(),
         **times,
     }

@@ -174,6 +174,8 @@ class AuditLog:
         more: dict[str, Any] = {}
         if isinstance(request, m.Mutation):
             more["call"] = f"{request.call.session.hex()[:32]}:{request.call.sequence}"
+            if request.call.uid is not None:
+                more["uid"] = request.call.uid
         if hasattr(request, "name"):  # of a key, snapshot or server
             more["name"] = str(getattr(request, "name", ""))[:TEXT_MAX]
         if (skips_trash := getattr(request, "skip_trash", None)) is not None:

@@ -13,13 +13,15 @@ from dfs.master.finishing import finished_by
 from dfs.master.raft_state import MasterState
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
+from dfs.rules.feature_level import LEVEL_ACTORS
 
 
 def serve_with_ctimes(
     state: MasterState, message: m.Mutation, context: RequestContext, serve: Handler
 ) -> Awaitable[m.Message]:
     """Serve a mutation that has `wants_versions`."""
-    call = replace(message.call, wants_versions=False)
+    uid = message.call.uid if state.level >= LEVEL_ACTORS else None
+    call = replace(message.call, wants_versions=False, uid=uid)  # as it is logged
 
     def finish(reply: m.Message) -> m.Message:
         ctimes = state.awaited_ctimes.pop(call, ())

@@ -227,16 +227,17 @@ export const files = {
 };
 
 function trashRow(state, entry) {
-  const { path, trash_id } = entry;
+  const { path, trash_id, key, uid } = entry;
+  const actor = [key, uid === null ? null : `UID ${uid}`].filter(Boolean).join(", ");
   const run = () => post("restore", { path, trash_id }).then(
     () => report(state, [["Restored ", pathLink(parentOf(path), path)]]), (error) => report(state, [], [prose(error.message)]));
   const restore = button("Restore", run, { id: `restore-${trash_id}`, "aria-label": `Restore ${name(path)}` });
   return [[h("span.entry", icon(entry.type), h("span", wrapped(path))), h("span.muted.narrow", time(entry.deleted_ms))], h("span.muted", time(entry.deleted_ms)),
-    h("span.muted", `in ${duration(Math.max(0, entry.expires_ms - Date.now()) / 1000)}`), size(entry.size), may(state, "write") && restore];
+    h("span.muted", actor), h("span.muted", `in ${duration(Math.max(0, entry.expires_ms - Date.now()) / 1000)}`), size(entry.size), may(state, "write") && restore];
 }
 
 const trashTable = (state, entries) =>
-  table("trash", ["Deleted from|grow", "Deleted|num wide", "Expires|num wide", "Size|num", "|num"], entries.map((entry) => trashRow(state, entry)));
+  table("trash", ["Deleted from|grow", "Deleted|num wide", "By|wide", "Expires|num wide", "Size|num", "|num"], entries.map((entry) => trashRow(state, entry)));
 
 export const trash = {
   title: "Trash",

@@ -250,6 +250,7 @@ def _apply(
 
 def _as_mutation(call: CallId, change: m.DeferredChange) -> m.Mutation:
     path, new = change.paths[0], change.attributes or NewAttributes()
+    call = replace(call, uid=change.uid)
     match change.action:
         case m.Action.CREATE_FILE:
             return m.CreateFile(call, path, new, is_exclusive=True, link=change.link)

@@ -35,6 +35,8 @@ class Trashed:
     # The inodes of the directories along `path`, from the root on, as far as they existed. Empty for an entry from
     # before `LEVEL_TRASHED_DIRECTORIES`.
     directories: tuple[int, ...] = ()
+    key: str | None = None  # the name of the access key that deleted it, from `LEVEL_ACTORS` on
+    uid: int | None = None  # as in `CallId`
 
     def inner_path(self, paths: Sequence[str], level: int) -> str | None:
         """Return what one of the paths adds to that of the entry, such as "" or "/a/b", or None if none matches."""
@@ -131,7 +133,8 @@ class Trash:
         entry = self._entries[trash_id]
         kind = Kind.FILE if isinstance(entry.node, File) else Kind.DIRECTORY
         deleted_ms = max(0, entry.deleted_ms - offset_ms)
-        return TrashEntry(trash_id, entry.path, kind, saturated(entry.node.size), deleted_ms, deleted_ms + keep_ms)
+        size = saturated(entry.node.size)
+        return TrashEntry(trash_id, entry.path, kind, size, deleted_ms, deleted_ms + keep_ms, entry.key, entry.uid)
 
     def add(self, entry: Trashed) -> int:
         trash_id = self.next_id
@@ -156,6 +159,12 @@ class Trash:
                 del self._counts_below[path]
             elif self._counts_below[path] != change:
                 return
+
+    def record_actor(self, first_id: int, key: str | None, uid: int | None) -> None:
+        """Record whose command has just added the entries from `first_id` on."""
+        for trash_id in range(first_id, self.next_id):
+            entry = self._entries[trash_id]
+            entry.key, entry.uid = key, uid
 
     def charge(self, key_id: bytes, first_id: int, size_max: int) -> None:
         """Charge the entries from `first_id` on to the access key whose command has just added them."""
@@ -282,6 +291,30 @@ class TrashAncestryRows(msgspec.Struct, frozen=True, array_like=True, tag=261):
     rows: list[TrashAncestryRow]  # sorted by trash ID; absent before LEVEL_TRASHED_DIRECTORIES
 
 
+class TrashActorRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The `Trashed.key` and `Trashed.uid` of an entry that has either."""
+
+    trash_id: int
+    key: str | None
+    uid: int | None
+
+
+class TrashActorRows(msgspec.Struct, frozen=True, array_like=True, tag=270):
+    rows: list[TrashActorRow]  # sorted by trash ID; absent before LEVEL_ACTORS
+
+
+def _actor_rows(trash: Trash) -> Iterator[tuple[int, TrashActorRow]]:
+    for trash_id, entry in trash.items():
+        if entry.key is not None or entry.uid is not None:
+            yield 24 + len(entry.key or ""), TrashActorRow(trash_id, entry.key, entry.uid)
+
+
+def _restore_actor(trash: Trash, row: TrashActorRow) -> None:
+    if (entry := trash.get(row.trash_id)) is None:
+        raise ValueError("the actor of an unknown trash entry is listed")
+    entry.key, entry.uid = row.key, row.uid
+
+
 def _ancestry_rows(trash: Trash) -> Iterator[tuple[int, TrashAncestryRow]]:
     for trash_id, entry in trash.items():
         if entry.directories:
@@ -370,6 +403,19 @@ TRASH_ANCESTRY: Final = Table[Trash, TrashAncestryRow](
     export_fields={},
     rows=_ancestry_rows,
     restore=_restore_ancestry,
+    check_invariants=Trash.check_invariants,
+    on_restore=UNCHANGED,
+    on_rollback=UNCHANGED,
+    on_incarnation_end=UNCHANGED,
+    on_directory_rename=UNCHANGED,
+)
+
+TRASH_ACTORS: Final = Table[Trash, TrashActorRow](
+    piece=TrashActorRows,
+    export_name="trash_actor",
+    export_fields={},
+    rows=_actor_rows,
+    restore=_restore_actor,
     check_invariants=Trash.check_invariants,
     on_restore=UNCHANGED,
     on_rollback=UNCHANGED,
