@@ -19,6 +19,7 @@ from typing import Final
 
 from msgspec import structs
 
+from dfs.mount.changes.authors import Author
 from dfs.mount.changes.dirty_ranges import DirtyRanges
 from dfs.mount.data.append_buffer import AppendBuffer
 from dfs.mount.data.memory import Memory
@@ -62,6 +63,7 @@ class Layers:
         self.mtime_ns = 0  # of the last uncommitted write
         self.hides_mtime = False  # the queued one, with which rsync would take failed data for a stored copy
         self.dirty_since_s = 0.0
+        self.author = Author()
         self.change_count = 0  # changes by programs, and discards
         self._changed_us = 0  # the time of the last change by a program
         self._ctimes = 0, 0  # a ctime that a commit has stored, and the one that is shown instead
@@ -140,6 +142,7 @@ class Layers:
     # --- changes --------------------------------------------------------------------------------------------
 
     def write(self, offset: int, data: memoryview, draft: bytes) -> None:
+        self.author.record_change(is_first=not self.has_changes)
         self.dirty.attribute_to(draft)
         self.dirty.write(offset, data)
         self.journal.write(offset, data, self.dirty)
@@ -150,18 +153,21 @@ class Layers:
             self.queue(with_mtime(NOTHING_NEW, time.time_ns()))
         else:
             keeps_base = size >= self.dirty.kept
+            self.author.record_change(is_first=not self.has_changes)
             self.dirty.attribute_to(draft)
             self.dirty.truncate(size)
             self.journal.truncate(size, keeps_base=keeps_base)
             self._mark_written()
 
     def append(self, data: memoryview, request: int, thread: int) -> None:
+        self.author.record_change(is_first=not self.has_changes)
         self.appended.add(data, thread)
         self.journal.append(request, data)
         self._mark_written()
 
     def queue(self, new: NewAttributes) -> None:
         """Queue attributes for the next commit."""
+        self.author.record_change(is_first=not self.has_changes)
         self.new, self._changed_us = merged(self.new, new), time.time_ns() // 1000
         self.change_count += 1
         self.hides_mtime &= new.mtime_us is None

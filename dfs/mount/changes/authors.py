@@ -1,0 +1,53 @@
+"""The Unix user to whom a change is attributed in the audit log and the trash.
+
+A direct change has the UID of its FUSE request. A commit has that of the requests that made its changes, whichever
+thread sends it. It has none if several users made them, or if the daemon has inherited them. The kernel names no user
+for the pages of a shared mapping, and on an ID-mapped mount only for a new entry.
+"""
+
+from collections.abc import Callable
+from contextvars import ContextVar
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from dfs.client.rpc.interceptors import Interceptor, Send
+from dfs.mount.fuse import protocol as k
+from dfs.net import messages as m
+from dfs.runtime.clock import Deadline
+
+current_uid: ContextVar[int | None] = ContextVar("current_uid", default=None)  # of this thread's changes
+
+
+@dataclass(slots=True)
+class Author:
+    """The one user who has made all uncommitted changes of a file, if there is one."""
+
+    uid: int | None = None
+
+    def record_change(self, *, is_first: bool) -> None:
+        """Record a change by this thread. `is_first`: the file has no other uncommitted changes."""
+        uid = current_uid.get()
+        self.uid = uid if is_first or uid == self.uid else None
+
+
+def run_as_caller[T](handler: Callable[[k.Header, k.Body], T], header: k.Header, body: k.Body) -> T:
+    """Run a handler, and attribute its changes to the user of the request."""
+    is_from_cache = type(body) is k.Write and body.write_flags & k.WRITE_FROM_CACHE  # its header names root
+    token = current_uid.set(None if is_from_cache or header.uid == k.NO_ID else header.uid)
+    try:
+        return handler(header, body)
+    finally:
+        current_uid.reset(token)
+
+
+class CallerUid(Interceptor):
+    """Adds `current_uid` to each mutation."""
+
+    def wrap_send(self, send: Send) -> Send:
+        def send_with_uid(message: m.Message, deadline: Deadline) -> tuple[m.Message, bool]:
+            if isinstance(message, m.Mutation) and (uid := current_uid.get()) is not None:
+                message = replace(message, call=replace(message.call, uid=uid))
+            return send(message, deadline)
+
+        return send_with_uid
