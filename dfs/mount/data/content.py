@@ -30,6 +30,7 @@ from dfs.errors import Conflict, DfsError, DiskFull, LimitExceeded, NoAttribute,
 from dfs.mount.cache.freshness import NEVER, is_end_current
 from dfs.mount.cache.nodes import Node
 from dfs.mount.changes.access import exposes_nothing, is_redundant, may_join_commit, sets_access
+from dfs.mount.changes.authors import current_uid
 from dfs.mount.changes.dirty_ranges import DirtyRanges
 from dfs.mount.data.append_buffer import ANY_THREAD
 from dfs.mount.data.commit import Commit, Savepoint, State, send_attributes
@@ -141,7 +142,7 @@ class Content:
     @property
     def scope(self) -> Scope:
         """What decides on which locks the commits depend."""
-        return Scope(self.node.inode, self.writers)
+        return Scope(self.node.inode, self.writers, self._layers.author)
 
     @property
     def size(self) -> int:
@@ -703,8 +704,9 @@ class Content:
             if not layers.size and self._may_overtake(new, commit):
                 return False
         try:
-            # A commit has the fencing token of the file's writers, which may not be that of the caller.
-            return commit.run(None if self._client.delegations.fence() else new)
+            # A commit has the fencing token and the UID of the file's writers, which may not be those of the caller.
+            is_separate = self._client.delegations.fence() or layers.author.uid != current_uid.get()
+            return commit.run(None if is_separate else new)
         except DfsError as error:
             if error.may_have_happened:
                 raise
