@@ -53,6 +53,7 @@ class Account:
     client: DfsClient
     checked_s: float
     node: DfsClient
+    full_trees: set[str] = field(default_factory=set)  # the roots below which a quota has refused the last small put
 
     def __post_init__(self) -> None:
         weakref.finalize(self, self.client.close)
