@@ -64,6 +64,7 @@ from dfs.master.state.tree.snapshots import (
 from dfs.master.state.tree.tails import APPENDERS, TAIL_SERIALS, TAILS
 from dfs.master.state.tree.trash import (
     TRASH,
+    TRASH_ACTORS,
     TRASH_ANCESTRY,
     TRASH_CHARGES,
     TRASH_DIRECTORIES,
@@ -145,6 +146,7 @@ TABLES: Final[tuple[BoundTable | Trees, ...]] = (
     owned_by("lineage", CREATION),
     owned_by("trash", TRASH_DIRECTORIES),
     owned_by("trash", TRASH_ANCESTRY),
+    owned_by("trash", TRASH_ACTORS),
 )
 BOUND_TABLES: Final = tuple(entry for entry in TABLES if isinstance(entry, BoundTable))
 HEADER_FIELDS: Final = (  # stored in the first record of a checkpoint
