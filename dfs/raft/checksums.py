@@ -14,7 +14,6 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from dfs.errors import Unsupported
 from dfs.raft import checksum_plan
 from dfs.raft.checksum_child import ChecksumChild
 from dfs.raft.engine import Engine
@@ -22,7 +21,7 @@ from dfs.raft.replicated_log import CHECKSUM, ChecksumStatus, ComparableState
 from dfs.raft.storage.records import RECOVER
 from dfs.raft.transport import RaftTransport
 from dfs.raft.wire import StateChecksum
-from dfs.rules.feature_level import LEVEL, LEVEL_STATE_CHECKSUMS
+from dfs.rules.feature_level import LEVEL, LEVEL_PREVIOUS
 from dfs.runtime.log import get_logger
 from dfs.system import presence
 from dfs.system.files import Sync, replace_file
@@ -77,18 +76,8 @@ class StateChecksums:
 
     # --- starting a round, on the leader ---------------------------------------------------------------------
 
-    @property
-    def _is_supported(self) -> bool:
-        machine = self._engine.machine
-        return machine.level >= LEVEL_STATE_CHECKSUMS and isinstance(machine, ComparableState)
-
     def begin_round(self) -> int:
         """Append the entry at which all masters compute their checksums, and return its log index."""
-        if not self._is_supported:
-            raise Unsupported(
-                f"comparing the masters needs feature level {LEVEL_STATE_CHECKSUMS}; upgrade every node, then run "
-                "`dfs admin finish-upgrade`"
-            )
         self._round_index, self._round_at_s = self._engine.append(CHECKSUM), time.monotonic()
         return self._round_index
 
@@ -100,7 +89,7 @@ class StateChecksums:
         if not (engine.is_leader_ready and engine.other_voters) or engine.checkpoints.writer.is_writing:
             return False
         is_unchecked = engine.applied_index > self._round_index or bool(self._awaited(self._round_index))
-        return is_unchecked and self._is_supported
+        return is_unchecked and engine.machine.level >= LEVEL_PREVIOUS and isinstance(engine.machine, ComparableState)
 
     # --- computing -------------------------------------------------------------------------------------------
 

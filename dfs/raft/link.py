@@ -7,9 +7,8 @@ before its proof has been verified.
     acceptor -> dialer   challenge  magic, version, features, nonce, proof over both nonces and both names
     dialer -> acceptor   proof      the same proof with the dialer's label
 
-The version is always 1; any other is rejected. Feature level 1 sends `features` as 0 and ignores it. `INTRODUCES` means
-that this side first sends a message that identifies its process and disk (`wire.Introduction`), expects one in
-return, and skips unknown message types.
+The version is always 1; any other is rejected. The feature `INTRODUCES` means that this side first sends a message that
+identifies its process and disk (`wire.Introduction`), and expects one in return. A peer without it is refused.
 
 Inside TLS, and with a secret number other than 0, the hello has another magic number and ends with the secret number.
 The proofs then also cover the hash of the acceptor's certificate. An acceptor that refuses plaintext or lacks that
@@ -312,7 +311,7 @@ class Link(asyncio.Protocol):
 
     @property
     def sends_introduction(self) -> bool:
-        """Whether the peer's first message is a `wire.Introduction`. Older versions omit it."""
+        """Whether the peer's first message is a `wire.Introduction`."""
         return self._session.features >= INTRODUCES
 
     def welcome(self) -> None:

@@ -31,7 +31,7 @@ from dfs.raft.storage.identity import Identity
 from dfs.raft.storage.journal import INLINE_SYNC_S, disk_error
 from dfs.raft.storage.records import RECOVER
 from dfs.raft.transport import RaftTransport
-from dfs.rules.feature_level import LEVEL, LEVEL_FIRST
+from dfs.rules.feature_level import LEVEL, LEVEL_PREVIOUS
 from dfs.runtime.log import get_logger
 
 # These are handled even before this master has joined.
@@ -108,19 +108,22 @@ class MessageFilter:
             self.origins.origin,
         )
 
-    def refusal(self, peer: str, introduction: w.Introduction | None) -> tuple[w.Refusal, str] | None:
+    def refusal(self, peer: str, introduction: w.Introduction) -> tuple[w.Refusal, str] | None:
         """Return the reason to reject a peer, or None to accept it."""
-        self.origins.note_replacement(peer, introduction is not None and self._identity.is_replaced_for(introduction))
-        if introduction is not None and (why := self._origin_refusal(peer, introduction)):
+        level, common = introduction.level, self._engine.machine.level
+        if level < LEVEL_PREVIOUS:
+            return w.Refusal.OTHER, (
+                f"master {peer} supports only feature level {level}, but master {self._engine.name} needs "
+                f"{LEVEL_PREVIOUS}: stop all nodes, and upgrade them"
+            )
+        self.origins.note_replacement(peer, self._identity.is_replaced_for(introduction))
+        if why := self._origin_refusal(peer, introduction):
             return w.Refusal.OTHER, f"{why}. Keep the data_dir of both, and {RECOVER}"
-        level, common = LEVEL_FIRST if introduction is None else introduction.level, self._engine.machine.level
         if level < common:
             return w.Refusal.OTHER, (
                 f"the cluster's feature level is {common}, but master {peer} supports only {level}: upgrade that master"
             )
-        if refusal := self.peers.refusal(peer, introduction):
-            return refusal
-        return None if introduction is None else self._identity.refusal(peer, introduction)
+        return self.peers.refusal(peer, introduction) or self._identity.refusal(peer, introduction)
 
     def _origin_refusal(self, peer: str, introduction: w.Introduction) -> str:
         try:
@@ -154,20 +157,19 @@ class MessageFilter:
                 StorageCorrupt(f"this master's disk was rolled back and has lost state that master {peer} saw: {why}")
             )
 
-    def link_made(self, peer: str, introduction: w.Introduction | None) -> None:
-        self.levels[peer] = LEVEL_FIRST if introduction is None else introduction.level
-        if introduction is not None:
-            self._introductions[peer] = introduction
-            try:
-                self.origins.link_made(peer, introduction)
-            except OSError as error:
-                self._origin_not_saved(error)
-            self.peers.take_hint(introduction.configuration)
-            self._identity.record_process(peer, introduction)
-            if introduction.is_member:
-                with contextlib.suppress(EngineStopped):
-                    self._record_disk(peer)
-                self._drop_replaced()
+    def link_made(self, peer: str, introduction: w.Introduction) -> None:
+        self.levels[peer] = introduction.level
+        self._introductions[peer] = introduction
+        try:
+            self.origins.link_made(peer, introduction)
+        except OSError as error:
+            self._origin_not_saved(error)
+        self.peers.take_hint(introduction.configuration)
+        self._identity.record_process(peer, introduction)
+        if introduction.is_member:
+            with contextlib.suppress(EngineStopped):
+                self._record_disk(peer)
+            self._drop_replaced()
         self._reset_floors[peer] = self._engine.serials[peer]
         self._engine.peer_connected(peer)
         self.checksums.link_made(peer)

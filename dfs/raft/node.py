@@ -34,7 +34,7 @@ from dfs.raft.storage.records import RECOVER, handle_of, is_copy
 from dfs.raft.storage.superseded import keep_superseded
 from dfs.raft.transport import RaftTransport
 from dfs.raft.wire import JoinQuery, PreVote, TakeOver
-from dfs.rules.feature_level import LEVEL_FIRST
+from dfs.rules.feature_level import LEVEL_PREVIOUS
 from dfs.runtime.log import get_logger
 from dfs.system import presence
 from dfs.system.files import make_directory, opened_fd, sync_files
@@ -398,7 +398,7 @@ class RaftNode:
     @property
     def disk_level(self) -> int:
         """The feature level of the on-disk state: versions below it refuse to start on this master's disk."""
-        return self._machine.level if self.journal.has_format_2_segment else LEVEL_FIRST
+        return self._machine.level if self.journal.has_format_2_segment else 0
 
     @property
     def is_open(self) -> bool:
@@ -450,7 +450,7 @@ class RaftNode:
         self._user.turn_ended()
         if is_full_turn:
             self._full_turn_at_s = self._timers_run_at_s
-            if self._machine.level > LEVEL_FIRST:
+            if self._machine.level >= LEVEL_PREVIOUS:
                 journal.raise_format()
             self._checkpoint_if_due()
 

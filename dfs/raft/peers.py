@@ -77,8 +77,8 @@ class Peers:
                 addresses.update((member.name, member.raft_address) for member in configuration.members)
         self._transport.set_peers(addresses, dials_all=any(one.version for one in known))
 
-    def _is_stranger(self, peer: str, introduction: Introduction | None) -> bool:
-        is_newer = introduction is not None and introduction.version > self._engine.committed_configuration.version
+    def _is_stranger(self, peer: str, introduction: Introduction) -> bool:
+        is_newer = introduction.version > self._engine.committed_configuration.version
         return peer not in self._transport.peers and not is_newer
 
     def _stranger_refusal(self, peer: str) -> tuple[Refusal, str]:
@@ -93,14 +93,14 @@ class Peers:
         configuration = self._engine.committed_configuration if reason == Refusal.REMOVED else None
         return Refused(self._engine.journal.term, reason, why, configuration)
 
-    def refusal(self, peer: str, introduction: Introduction | None) -> tuple[Refusal, str] | None:
+    def refusal(self, peer: str, introduction: Introduction) -> tuple[Refusal, str] | None:
         """Return the reason why the configuration excludes a peer, or None."""
         engine = self._engine
         if self._is_stranger(peer, introduction):
             return self._stranger_refusal(peer)
         self.foreign.discard(peer)
         member, version = engine.configurations.latest.get(peer), engine.committed_configuration.version
-        if introduction is None or not introduction.is_member or member is None or not version:
+        if not introduction.is_member or member is None or not version:
             return None
         if not member.is_voter:
             is_newer = introduction.version > version and not engine.is_leader

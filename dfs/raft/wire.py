@@ -3,8 +3,7 @@
 A frame body is a msgpack array of messages. Each message is a tagged array, validated against its type.
 
 Compatibility: a message may gain trailing fields with defaults, which older versions ignore. A new message type takes
-the next tag. Versions from feature level 2 on skip unknown tags. Level 1 versions drop the connection instead, so they
-must not be sent new types; the handshake in dfs.raft.link identifies them.
+the next tag. Unknown tags are skipped.
 """
 
 import enum
@@ -16,7 +15,6 @@ import msgspec
 
 from dfs.errors import ProtocolError
 from dfs.raft.configuration import Configuration
-from dfs.rules.feature_level import LEVEL_FIRST
 
 
 class RaftMessage(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -115,7 +113,7 @@ class TakeOver(RaftMessage, frozen=True, tag=11):
 class Ping(RaftMessage, frozen=True, tag=12):
     """A keepalive, sent on an idle connection."""
 
-    level: int = LEVEL_FIRST  # the highest feature level that the sender supports
+    level: int = 1  # unused
 
 
 class JoinQuery(RaftMessage, frozen=True, tag=13):
@@ -145,11 +143,11 @@ class AgeQuery(RaftMessage, frozen=True, tag=15):
     """A follower's request for a commit index confirmed after the request, to bound the staleness of its state.
 
     It is sent several times a second, so it also reports the feature `level` of the state on the follower's disk,
-    and the follower's fitness to lead (dfs.raft.fitness). `worst_sync_ms` is -1 from older versions.
+    and the follower's fitness to lead (dfs.raft.fitness).
     """
 
     number: int
-    level: int = LEVEL_FIRST
+    level: int = 1
     worst_sync_ms: int = -1
     usual_sync_ms: int = 0
     stranded_count: int = 0
@@ -189,8 +187,8 @@ class Introduction(RaftMessage, frozen=True, tag=17):
 
     `disk` is the ID of its data directory; a copy or a new disk gets a different one. `generation` counts the disks
     that this master is known to have had. `level` is the highest feature level it supports. `masters` maps the other
-    masters to (generation, disk ID), with an empty ID if unknown. `run` is a random number generated at process start
-    (0 from older versions), and `begun` the (term, last log index) found on disk at that time. `configuration` is the
+    masters to (generation, disk ID), with an empty ID if unknown. `run` is a random number generated at process start,
+    and `begun` the (term, last log index) found on disk at that time. `configuration` is the
     latest one in its log, once the membership has been changed. `origin` is None unless it has recorded one.
     """
 
@@ -264,14 +262,6 @@ _TAGS: Final = frozenset(kind.__struct_config__.tag for kind in _KINDS)
 
 def encode_raft(message: RaftMessage) -> bytes:
     return _ENCODER.encode(message)
-
-
-def encode_greeting(message: Introduction | Refused) -> bytes:
-    """Encode a message without its trailing None fields, as the releases without those fields do."""
-    fields = list(msgspec.structs.astuple(message))
-    while fields[-1] is None:
-        fields.pop()
-    return _ENCODER.encode((message.__struct_config__.tag, *fields))
 
 
 SINGLE_MESSAGE_HEADER: Final = b"\xdd\0\0\0\x01"  # msgpack array header for a body with exactly one message

@@ -79,9 +79,8 @@ class Yielding:
 
     def record_query(self, peer: str, query: AgeQuery) -> bool:
         """Record a follower's report on the leader, and return whether that follower limps."""
-        if query.worst_sync_ms >= 0:
-            worst_s, usual_s = query.worst_sync_ms / 1000, query.usual_sync_ms / 1000
-            self.fitness.reports[peer] = FollowerReport(
-                self._now_s, worst_s, usual_s, query.stranded_count, query.campaigns_last, query.has_bad_link
-            )
+        worst_s, usual_s = query.worst_sync_ms / 1000, query.usual_sync_ms / 1000
+        self.fitness.reports[peer] = FollowerReport(
+            self._now_s, worst_s, usual_s, query.stranded_count, query.campaigns_last, query.has_bad_link
+        )
         return self.fitness.is_limping(peer, self._disk)

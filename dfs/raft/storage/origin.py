@@ -4,9 +4,9 @@ A restore or an import writes its state at a fixed log index and term, so Raft t
 Each of them therefore records what it began with in `origin.json`. A joining master adopts the origin of its cluster.
 A directory has no such file if its cluster began empty, or if a release without origins wrote it.
 
-Two limits remain. Masters of releases without origins do not check each other. And if a master is restored a second
-time while all masters that know of its first run are down, it can form a quorum with masters that never ran. The
-masters of the first run are refused when they return, and keep their state.
+One limit remains. If a master is restored a second time while all masters that know of its first run are down, it can
+form a quorum with masters that never ran. The masters of the first run are refused when they return, and keep their
+state.
 """
 
 import hashlib
@@ -20,7 +20,6 @@ import msgspec
 from dfs.errors import StorageCorrupt
 from dfs.raft.storage.records import RECOVER, RECOVERY_ADVICE
 from dfs.raft.wire import Introduction, Origin
-from dfs.rules.feature_level import LEVEL_STATE_CHECKSUMS
 from dfs.system.files import Sync, replace_file, sync_directory
 
 __all__ = ["FILE", "Origin", "conflict", "digest_of", "exclusion_text", "load_origin", "merged", "save_origin"]
@@ -106,9 +105,8 @@ def _is_unrelated(name: str, plain: Introduction, peer: str, restored: Introduct
     if len(disks) > 1:
         return any(others.get(master, disk) != disk for master, disk in disks.items() if master != name)
     # It knows no other disk: it is empty, freshly imported, a copy, or from the release that had no disk IDs.
-    if not plain.masters or plain.last_index <= 1 or (plain.last_index == restored.origin.index and plain.term <= 1):
-        return False
-    return plain.is_member or plain.level >= LEVEL_STATE_CHECKSUMS  # an older release does not send its origin
+    is_fresh_import = plain.last_index == restored.origin.index and plain.term <= 1
+    return bool(plain.masters) and plain.last_index > 1 and not is_fresh_import
 
 
 def _disks(name: str, introduction: Introduction) -> dict[str, str]:

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from dfs.errors import Unsupported
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import AddMark, RaiseLevel, encode_command
 from dfs.master.state.queries.listings import list_directory
@@ -181,14 +180,12 @@ def test_periodic_rounds_pause_while_idle_and_include_a_master_that_got_a_checkp
     run_states(tmp_path, scenario)
 
 
-def test_no_round_starts_below_the_feature_level(tmp_path: Path) -> None:
+def test_no_round_starts_before_the_conversion(tmp_path: Path) -> None:
     async def scenario(group: StateGroup) -> None:
         await group.start()
         await group.propose(encode_command(1, RaiseLevel(3)))
         _, leader = await group.leader()
         assert not leader.node.filter.checksums.is_round_due(float("inf"))
-        with pytest.raises(Unsupported, match="finish-upgrade"):
-            leader.begin_comparison()
 
     run_states(tmp_path, scenario, size=2)
 

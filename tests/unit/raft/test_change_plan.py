@@ -10,7 +10,7 @@ from dfs.raft.change_plan import LeadershipTransfer, MemberChange, PeerReport, W
 from dfs.raft.configuration import Configuration, Member
 from dfs.raft.storage.checkpoint import CheckpointHead, read_frames, verify_checkpoint, write_checkpoint
 from dfs.raft.storage.identity import FILE, Identity
-from dfs.raft.wire import Introduction, decode_body, encode_greeting, join_bodies
+from dfs.raft.wire import Introduction
 
 ADD = MemberChange("add", "m4", "m4:1", "m4:2")
 
@@ -97,9 +97,6 @@ def test_nothing_new_is_stored_or_sent_without_a_change(tmp_path: Path) -> None:
     assert verify_checkpoint(tmp_path / "changed").configuration == cluster(2)
     Identity(tmp_path, "m1", ("m1", "m2"), is_member=True, fsync=False)
     assert list(msgspec.json.decode((tmp_path / FILE).read_bytes())) == ["format", "disk", "generation", "masters"]
-    life = Introduction(1, 2, "disk", 0, True, 3, {})
-    assert len(msgspec.msgpack.decode(encode_greeting(life))) == 10
-    assert decode_body(join_bodies([encode_greeting(life)])) == [life]
 
 
 def test_config_file_need_not_list_a_master_that_a_change_added(tmp_path: Path) -> None:

@@ -21,7 +21,7 @@ from dfs.raft.wire import (
     TakeOver,
     Vote,
 )
-from dfs.rules.feature_level import LEVEL
+from dfs.rules.feature_level import LEVEL, LEVEL_PREVIOUS
 from tests.support.sim.raft.group import CommandList
 from tests.support.sim.raft.single import SingleNode as Node
 from tests.support.sim.raft.single import append, entries, journal_directory
@@ -102,13 +102,19 @@ def test_join_reply_reports_the_masters_status(node: Node) -> None:
     assert not node.failures
 
 
-def test_master_below_the_cluster_feature_level_is_rejected(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    newer = Introduction(1, 1, "d", 1, True, LEVEL, {})
-    assert node.filter.refusal("b", None) is None
-    monkeypatch.setattr(CommandList, "level", LEVEL)
-    refusal = node.filter.refusal("b", None)
+def test_master_older_than_the_previous_release_is_rejected_at_any_level(node: Node) -> None:
+    refusal = node.filter.refusal("b", Introduction(1, 1, "d", 1, True, LEVEL_PREVIOUS - 1, {}))
     assert refusal is not None
-    assert "master b supports only 1: upgrade that master" in refusal[1]
+    assert "stop all nodes, and upgrade them" in refusal[1]
+
+
+def test_master_below_the_cluster_feature_level_is_rejected(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    older, newer = (Introduction(1, 1, "d", 1, True, level, {}) for level in (LEVEL_PREVIOUS, LEVEL))
+    assert node.filter.refusal("b", older) is None
+    monkeypatch.setattr(CommandList, "level", LEVEL)
+    refusal = node.filter.refusal("b", older)
+    assert refusal is not None
+    assert f"master b supports only {LEVEL_PREVIOUS}: upgrade that master" in refusal[1]
     assert node.filter.refusal("b", newer) is None
     node.filter.link_made("b", newer)
     assert node.filter.levels == {"b": LEVEL}

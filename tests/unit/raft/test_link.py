@@ -15,7 +15,7 @@ from dfs.errors import AuthenticationFailed, ConfigError, DfsError, FrameTooLarg
 from dfs.net.resolver import ResolvedAddress, Resolver
 from dfs.net.security.auth import ClusterKey
 from dfs.raft import transport as raft_transport
-from dfs.raft.link import FRAME_SIZE_MAX, INTRODUCES, LinkSession, pack_name
+from dfs.raft.link import FRAME_SIZE_MAX, LinkSession, pack_name
 from dfs.raft.wire import (
     Append,
     AppendReply,
@@ -247,19 +247,6 @@ def test_unknown_message_types_are_skipped() -> None:
         decode_body(join_bodies([newer, msgspec.msgpack.encode([12, "no term"])]))
 
 
-def test_handshake_is_compatible_with_feature_level_1() -> None:
-    """Feature level 1 sends 0 in the features byte and ignores the peer's value."""
-    dialer, acceptor = pair()
-    hello = bytearray(dialer.start())
-    assert hello[5] == INTRODUCES
-    hello[5] = 0
-    acceptor.feed(bytes(hello))
-    assert acceptor.features == 0
-    dialer, acceptor = pair()
-    connect(dialer, acceptor)
-    assert (dialer.features, acceptor.features) == (INTRODUCES, INTRODUCES)
-
-
 class Listener:
     """A fake message filter that rejects any peer with the disk ID "old"."""
 
@@ -273,17 +260,13 @@ class Listener:
     def introduction(self) -> Introduction:
         return Introduction(0, 0, self.disk, 1, True, 2, {})
 
-    def refusal(self, _peer: str, introduction: Introduction | None) -> tuple[Refusal, str] | None:
-        return (
-            (Refusal.OTHER, "that disk was replaced")
-            if introduction is not None and introduction.disk == "old"
-            else None
-        )
+    def refusal(self, _peer: str, introduction: Introduction) -> tuple[Refusal, str] | None:
+        return (Refusal.OTHER, "that disk was replaced") if introduction.disk == "old" else None
 
     def refused(self, reason: Refusal, why: str) -> Refused:
         return Refused(0, reason, why)
 
-    def link_made(self, _peer: str, _introduction: Introduction | None) -> None:
+    def link_made(self, _peer: str, _introduction: Introduction) -> None:
         self.made += 1
 
     def link_lost(self, _peer: str) -> None: ...

@@ -9,15 +9,14 @@ from dfs.master.admin.data_directory import install
 from dfs.master.raft_state import MasterState
 from dfs.raft.storage.offline import read_origin
 from dfs.raft.storage.origin import FILE, Origin, conflict
-from dfs.raft.wire import Introduction, decode_body, encode_greeting, join_bodies
+from dfs.raft.wire import Introduction, decode_body, encode_raft, join_bodies
+from dfs.rules.feature_level import LEVEL
 from tests.support.sim.raft.restored import DAY_MS, state_with
 
 
-def life(
-    disk: str, origin: Origin | None, *, last: int = 2000, is_member: bool = True, level: int = 4, **disks: str
-) -> Introduction:
+def life(disk: str, origin: Origin | None, *, last: int = 2000, is_member: bool = True, **disks: str) -> Introduction:
     masters = {"m3": (0, "")} | {name: (1, known) for name, known in disks.items()}
-    return Introduction(1, last, disk, 1, is_member, level, masters, origin=origin)
+    return Introduction(1, last, disk, 1, is_member, LEVEL, masters, origin=origin)
 
 
 def monday(**disks: str) -> Origin:
@@ -32,15 +31,12 @@ PAIRS = {  # m1, m2, and what the refusal says
     "another export": (RESTORED, life("b", TUESDAY), "different states"),
     "no origins": (life("a", None, m2="x"), life("b", None, m1="y"), ""),
     "not restored": (RESTORED, life("b", None, m1="old"), "different states"),
-    "not restored, older release": (RESTORED, life("b", None, level=3, m1="old"), "different states"),
     "not restored, knows only a third master": (RUN_ON, life("old", None, m3="older"), "different states"),
     "not restored, without disk IDs": (RESTORED, life("b", None), "different states"),
     "not restored, a copy": (RESTORED, life("b", None, is_member=False), "different states"),
     "imported by an older release": (RESTORED, life("b", None, last=1001), ""),
     "imported by an older release, and run on": (RESTORED, life("b", None, m3="c"), ""),
-    "rolled back to an older release": (RUN_ON, life("b", None, level=3, m1="a"), ""),
     "joined under an older release": (RUN_ON, life("b", None, m1="a", m3="c"), ""),
-    "a copy under an older release": (RUN_ON, life("new", None, level=3, is_member=False), ""),
     "restored again": (RUN_ON, life("again", monday(m2="again"), last=1001), "master m2 was restored again"),
     "restored after it had joined": (
         life("a", monday(m1="a"), m2="joined"),
@@ -70,7 +66,7 @@ def test_refusal_names_both_sources_and_times() -> None:
 
 
 def test_introduction_carries_the_origin() -> None:
-    assert decode_body(join_bodies([encode_greeting(RUN_ON)])) == [RUN_ON]
+    assert decode_body(join_bodies([encode_raft(RUN_ON)])) == [RUN_ON]
 
 
 def test_digest_depends_only_on_the_state(tmp_path: Path) -> None:
