@@ -83,7 +83,8 @@ class Conversion:
         if not self.is_pending:
             return await serve(message, context)
         if self._old_level:
-            raise Overloaded(f"the masters are converting data of format {self._old_level}; try again in a moment")
+            text = f"the masters are converting data of format {self._old_level}; try again in a moment"
+            raise Overloaded(text, old_level=str(self._old_level))
         raise Overloaded("the masters are starting; try again in a moment")
 
     async def _run_when_due(self) -> None:
@@ -97,7 +98,7 @@ class Conversion:
         if self._state.is_new:
             # A master of the previous release would stop at a level that it does not support.
             await self._leadership.propose_or_raise(RaiseLevel(min(self._log.levels.values())))
-        elif not self._is_converted:
+        if not self._is_converted:
             self._old_level = self._old_level or self._state.level
             if self._leadership.is_time_withheld:
                 return  # the pin for earlier exports would begin at the state's old time, and expire at once

@@ -62,6 +62,7 @@ from dfs.master.state.tree.key_trash import EarlyExpiry
 from dfs.net import messages as m
 from dfs.net.parts import CallId
 from dfs.net.security.caller import Caller
+from dfs.rules.feature_level import LEVEL_ACTORS
 
 TRASH_KEEP_MS = 3 * 24 * 60 * 60 * 1000
 REPLICATION = 3
@@ -214,7 +215,10 @@ class MasterState:
             parts.tails.check_sealed(found)
         if self.on_share is not None and declared.shares:
             self.on_share(declared.shared(found))
+        first_trash_id = parts.trash.next_id
         reply = self._handle(declared, handler, command, found)
+        if parts.level >= LEVEL_ACTORS and type(command) is not m.WriteBack:  # each change of a batch has its own user
+            parts.trash.record_actor(first_trash_id, None if key is None else key.name, command.call.uid)
         self._record_success(found, declared)
         return reply
 

@@ -1,4 +1,4 @@
-"""Clients of an earlier release and of this one append through chains with every order of old and new servers."""
+"""Clients of the last release and of this one append through chains with every order of old and new servers."""
 
 import itertools
 import os
@@ -15,7 +15,7 @@ from dfs.client import ClusterAccess, DfsClient
 from dfs.testing.cluster import WAIT_S, wait_until
 from tests.compat.clusters import release, running
 from tests.compat.commands import ROOT
-from tests.compat.releases import LAST_RELEASE, RELEASES, source_of
+from tests.compat.releases import LAST_RELEASE, source_of
 from tests.support.chaos import sabotage
 from tests.support.chaos.appenders import locate
 
@@ -63,11 +63,10 @@ def start_appender(tree: Path, number: int, config: Path, paths: list[str]) -> s
     return subprocess.Popen(command, env={**os.environ, "PYTHONPATH": str(tree)}, stdout=subprocess.PIPE, text=True)
 
 
-@pytest.mark.parametrize("commit", [next(iter(RELEASES)), LAST_RELEASE])
 def test_appends_break_no_chain_of_old_and_new_servers(
-    commit: str, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
+    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    earlier, config = source_of(commit, tmp_path_factory), tmp_path / "cluster.ini"
+    earlier, config = source_of(LAST_RELEASE, tmp_path_factory), tmp_path / "cluster.ini"
     config.write_text(cluster_ini(1, 6, 1, {"chunk_size": "2 MiB", "fsync": "no"}))
     launchers = dict.fromkeys(("m1", *OLD_SERVERS), release(earlier))
     launchers |= dict.fromkeys(NEW_SERVERS, release(ROOT, sabotage.launcher(sabotage.LOCAL_PUSHES)))

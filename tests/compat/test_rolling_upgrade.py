@@ -1,7 +1,7 @@
-"""Rolling upgrade and rollback between an earlier release and this one, while clients of both keep writing.
+"""Rolling upgrade and rollback between the last release and this one, while clients of both keep writing.
 
-Releases are taken from the git history, so a shallow clone skips these tests. CI upgrades the last release, on
-loopback. The full tier adds the other releases, and one network namespace per node, which requires root.
+Releases are taken from the git history, so a shallow clone skips these tests. CI upgrades on loopback. The
+full tier adds one network namespace per node, which requires root, and the refusal of still older releases.
 """
 
 import contextlib
@@ -18,38 +18,27 @@ import pytest
 
 from dfs.admin.local.cluster import LocalCluster
 from dfs.client import ClusterAccess, DfsClient
-from dfs.errors import Unsupported
-from dfs.master.admin.data_directory import install
-from dfs.master.raft_state import MasterState
-from dfs.raft.storage.offline import read_data_dir
-from dfs.rules.feature_level import LEVEL
+from dfs.rules.feature_level import LEVEL, LEVEL_PREVIOUS
 from dfs.runtime.clock import Deadline
 from dfs.testing.cluster import wait_until
 from tests.compat.clusters import give_free_ports, release, running
 from tests.compat.commands import ROOT, Commands
-from tests.compat.released_programs import check_program_works
-from tests.compat.releases import LAST_RELEASE, RELEASES, last_release_at, source_of
+from tests.compat.releases import LAST_RELEASE, last_release_at, source_of
 from tests.support.chaos import mounts
 from tests.support.chaos.namespaces import Namespaces, is_permitted
-from tests.support.tiers import sampled
 
 pytestmark = [pytest.mark.long, pytest.mark.guarantee("Upgrades are rolling and reversible"), pytest.mark.timeout(300)]
-FIRST, PREVIOUS_LEVEL = last_release_at(1), last_release_at(LEVEL - 1)
 CLUSTER_INI = ROOT / "tests" / "data" / "compat" / "cluster-v1.ini"
 WRITER = ROOT / "tests" / "compat" / "programs" / "steady_writer.py"
 MASTERS, SERVERS = ("m1", "m2", "m3"), ("c1", "c2", "c3", "c4")
 ROUNDS_BETWEEN = 3  # rounds that each writer must complete before the next daemon is replaced
 WAIT_S = 60.0
-
-
-def of_releases(*commits: str) -> pytest.MarkDecorator:
-    """Run a test with each of these releases as `earlier`."""
-    return pytest.mark.parametrize("earlier", sampled(dict.fromkeys(commits), [LAST_RELEASE]), indirect=True)
+STOP_ALL = "stop all nodes, and upgrade them"
 
 
 @pytest.fixture(scope="module")
-def earlier(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return source_of(request.param, tmp_path_factory)
+def earlier(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return source_of(LAST_RELEASE, tmp_path_factory)
 
 
 class Upgrade:
@@ -114,13 +103,10 @@ class Upgrade:
 
 
 @contextlib.contextmanager
-def cluster_of(
-    tree: Path, place: Path, network: Namespaces | None = None, *, old_clients: bool = False
-) -> Iterator[Upgrade]:
+def cluster_of(tree: Path, place: Path, network: Namespaces | None = None) -> Iterator[Upgrade]:
     """Run a cluster from the source in `tree`. With a `network`, each node has its own namespace."""
     cluster_ini = place / "cluster.ini"
-    text = CLUSTER_INI.read_text()
-    cluster_ini.write_text(text.replace("[cluster]\n", "[cluster]\nold_clients = yes\n") if old_clients else text)
+    cluster_ini.write_text(CLUSTER_INI.read_text())
     give_free_ports(cluster_ini)
     if network is not None:
         head, *nodes = re.split(r"(?m)^(?=\[.+:.+\])", cluster_ini.read_text())
@@ -144,40 +130,13 @@ def client_of(cluster: Upgrade) -> DfsClient:
     return DfsClient(ClusterAccess.from_config(cluster.daemons.config))
 
 
-@of_releases(PREVIOUS_LEVEL, LAST_RELEASE)
-def test_upgrade_from_a_recent_release_and_rollback_fail_no_call(earlier: Path, tmp_path: Path) -> None:
+def test_upgrade_from_the_last_release_and_rollback_fail_no_call(earlier: Path, tmp_path: Path) -> None:
     with cluster_of(earlier, tmp_path) as cluster:
         check_upgrade_and_rollback(cluster, earlier, pause_s=0.3)
 
 
-@of_releases(last_release_at(3))
-def test_imported_cluster_can_be_upgraded_and_rolled_back(earlier: Path, tmp_path: Path) -> None:
-    """This release records the origin of the state on m1 and m2. m3 joins under the earlier one, which records none."""
-    with cluster_of(earlier, tmp_path) as cluster:
-        daemons, state = cluster.daemons, MasterState()
-        with client_of(cluster) as client:
-            client.make_directory("/kept")
-        for name in MASTERS:
-            daemons.stop(name)
-        read_data_dir(daemons.config.master("m1").data_dir, state)
-        state.begin_new_incarnation()
-        for name in MASTERS:
-            data_dir = daemons.config.master(name).data_dir
-            data_dir.rename(tmp_path / f"{name} before the import")
-            if name != "m3":
-                install(state, data_dir, name, "export")
-            daemons.start(name)
-        daemons.wait_healthy(Deadline.after(WAIT_S))
-        for name, tree in [*((name, ROOT) for name in MASTERS), ("m1", earlier), ("m3", earlier)]:
-            cluster.replace(name, tree)
-            with client_of(cluster) as client:
-                client.admin.transfer_leadership(name)
-                client.stat("/kept")
-
-
 @pytest.mark.full
-@of_releases(*RELEASES)
-def test_multi_host_upgrade_from_any_release_and_rollback_fail_no_call(earlier: Path, tmp_path: Path) -> None:
+def test_multi_host_upgrade_and_rollback_fail_no_call(earlier: Path, tmp_path: Path) -> None:
     if not is_permitted():
         pytest.skip("network namespaces require root and iproute2")
     with Namespaces((*MASTERS, *SERVERS)) as network, cluster_of(earlier, tmp_path, network) as cluster:
@@ -185,7 +144,6 @@ def test_multi_host_upgrade_from_any_release_and_rollback_fail_no_call(earlier: 
 
 
 @pytest.mark.full
-@of_releases(last_release_at(7))
 def test_upgrade_encrypts_a_cluster_that_omits_the_setting_and_fails_no_call(earlier: Path, tmp_path: Path) -> None:
     """The nodes and clients of 0.7.0 dial plaintext. One chunk server is dead throughout."""
     if not (is_permitted() and mounts.is_permitted()):
@@ -255,7 +213,6 @@ def check_upgrade_and_rollback(cluster: Upgrade, earlier: Path, *, pause_s: floa
     assert cluster.end_writers() == {}
 
 
-@of_releases(FIRST, PREVIOUS_LEVEL)
 def test_older_master_refuses_to_start_after_finish_upgrade(earlier: Path, tmp_path: Path) -> None:
     with cluster_of(earlier, tmp_path) as cluster, client_of(cluster) as client:
         client.put(io.BytesIO(b"of then"), "/file")
@@ -272,40 +229,41 @@ def test_older_master_refuses_to_start_after_finish_upgrade(earlier: Path, tmp_p
         assert b"".join(client.read("/file")) == b"of then"
 
 
-@of_releases(FIRST)
-def test_level_1_client_reads_inline_files(earlier: Path, tmp_path: Path) -> None:
-    with cluster_of(ROOT, tmp_path, old_clients=True) as cluster, client_of(cluster) as client:
-        wait_until(lambda: not client.admin.finish_upgrade().missing, WAIT_S, "all nodes report the new feature level")
-        for number in range(3):
-            client.put(io.BytesIO(b"small %d" % number), f"/{number}")
-        assert client.cluster_status().space.inline_count == 3
-        program = (
-            "import sys; from pathlib import Path; from dfs.client import ClusterAccess, DfsClient\n"
-            "from dfs.config import load_config\n"
-            "with DfsClient(ClusterAccess.from_config(load_config(Path(sys.argv[1])))) as client:\n"
-            "    print(*(b''.join(client.read(f'/{number}')).decode() for number in range(3)), sep=', ')"
-        )
-        old_ini = tmp_path / "of-then.ini"  # the old release rejects the old_clients key
-        old_ini.write_text(cluster.daemons.config.source.read_text().replace("old_clients = yes\n", ""))
-        output = subprocess.check_output(
-            [sys.executable, "-P", "-c", program, old_ini],
-            env={**os.environ, "PYTHONPATH": str(earlier)},
-            text=True,
-        )
-        assert output == "small 0, small 1, small 2\n"
-        assert client.cluster_status().space.inline_count == 0, "the files were moved to chunk servers"
+@pytest.mark.full
+def test_empty_cluster_with_masters_of_both_releases_begins_at_their_common_level(
+    earlier: Path, tmp_path: Path
+) -> None:
+    cluster_ini = tmp_path / "cluster.ini"
+    cluster_ini.write_text(CLUSTER_INI.read_text())
+    give_free_ports(cluster_ini)
+    with (
+        running(cluster_ini, {"m2": release(earlier)}, names=[*MASTERS, *SERVERS]) as daemons,
+        DfsClient(ClusterAccess.from_config(daemons.config)) as client,
+    ):
+        daemons.wait_healthy(Deadline.after(WAIT_S))
+        wait_until(lambda: all(it.status.state_level > 1 for it in client.admin.masters()), WAIT_S, "a level is set")
+        client.make_directory("/first")
+        assert client.cluster_status().level == LEVEL_PREVIOUS
+        assert not daemons.died()
 
 
-@of_releases(FIRST)
-def test_current_client_works_with_level_1_daemons(earlier: Path, tmp_path: Path) -> None:
-    """Clients may be upgraded before their cluster."""
-    programs = ROOT / "tests" / "compat" / "programs"
-    with cluster_of(earlier, tmp_path) as cluster, Commands(cluster.daemons.config.source) as dfs:
-        check_program_works(dfs, cluster.daemons.config.source, programs / "library_v1.py")
-        dfs.do("sync", "-q", programs, "dfs:/synced")
-        refused = dfs.run("ln", "-s", "synced", "/link")
-        assert b"dfs doctor" in refused.stderr, "the error must say what to do"
+@pytest.mark.full
+@pytest.mark.parametrize("level", [1, LEVEL_PREVIOUS - 1])
+def test_servers_of_older_releases_are_refused(
+    level: int, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    older = source_of(last_release_at(level), tmp_path_factory)
+    with cluster_of(older, tmp_path) as cluster, Commands(cluster.daemons.config.source, older) as old_dfs:
+        daemons = cluster.daemons
+        old_dfs.do("put", "-", "/file", stdin=bytes(100_000))
+        for name in ("m1", "m2", *SERVERS[1:]):
+            cluster.start_as(name, ROOT)
+        logs = MASTERS[:2] if level == 1 else ("m3", "c1")  # the first release cannot receive the reason
+        for name in logs:
+            wait_until(lambda name=name: STOP_ALL in daemons.log_tail(name, 1000), WAIT_S, f"{name} logs the reason")
+        for name in ("m3", "c1"):
+            cluster.start_as(name, ROOT)
+        daemons.wait_healthy(Deadline.after(WAIT_S))
         with client_of(cluster) as client:
-            client.put(b"12", "/file")
-            with pytest.raises(Unsupported, match="dfs admin finish-upgrade"):
-                client.punch_hole("/file", 0, 1)
+            assert client.cluster_status().level == LEVEL_PREVIOUS
+            assert b"".join(client.read("/file")) == bytes(100_000)

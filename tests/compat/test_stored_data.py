@@ -16,8 +16,9 @@ import pytest
 from dfs.config import load_config
 from dfs.master.admin.export import export_lines, load_export, read_export
 from tests.compat import fifth_release, seventh_release, sixth_release
-from tests.compat.clusters import adopt_as_original, give_free_ports, running, wait_settled
-from tests.compat.commands import ROOT, Commands
+from tests.compat.archives import ARCHIVES, unpack
+from tests.compat.clusters import running, wait_settled
+from tests.compat.commands import Commands
 from tests.compat.fourth_release import TABLES, check_mirror_and_removed_quota, check_parity_is_decoded, level4_state
 from tests.compat.mounted import check_later_program_can_take_over, check_programs_go_on, next_server
 from tests.compat.releases import LAST_RELEASE, RELEASES
@@ -27,25 +28,13 @@ from tests.support.tiers import sampled
 
 pytestmark = pytest.mark.long
 
-ARCHIVES = sorted((ROOT / "tests" / "data" / "compat").glob("stored-*.tar.xz"))
-CI_ARCHIVES = [ARCHIVES[RELEASES[LAST_RELEASE] - 1]]  # CI has time only for that of the last release
+CI_ARCHIVES = [ARCHIVES[RELEASES[LAST_RELEASE] - 1]]  # for the others, CI runs test_conversion.py
 
 
 def of_archives(archives: list[Path]) -> pytest.MarkDecorator:
     return pytest.mark.parametrize(
         "archive", sampled(archives, CI_ARCHIVES), ids=lambda one: one.name.partition(".")[0]
     )
-
-
-def unpack(archive: Path, state: str, place: Path) -> tuple[Path, dict[str, Any]]:
-    """Unpack one cluster of an archive; return its cluster.ini and its expected contents."""
-    with tarfile.open(archive) as tar:
-        members = (one for one in tar if one.name.startswith(f"./{state}") or one.name == "./expected.json")
-        tar.extraction_filter = lambda member, _: member  # trusted archive; the secret must keep its mode
-        tar.extractall(place, members)
-    give_free_ports(place / state / "cluster.ini")
-    adopt_as_original(place / state / "data")
-    return place / state / "cluster.ini", json.loads((place / "expected.json").read_text())[state]
 
 
 def test_archive_of_the_last_format_was_created_by_a_release() -> None:

@@ -14,12 +14,11 @@ pytestmark = pytest.mark.long
 
 SEEDS = int(os.environ.get("SEEDS", len(LAYOUTS) + 5))
 CI_SEEDS = range(0, SEEDS, 1 if "SEEDS" in os.environ else 2)
-FIRST_LEVEL_SEED = 39  # every twentieth history runs at the first feature level
 
 
 @pytest.mark.guarantee("Needed replicas are never removed")
 @pytest.mark.guarantee("Lost replicas are re-created")
-@pytest.mark.parametrize("seed", sampled(sorted({*range(SEEDS), FIRST_LEVEL_SEED}), CI_SEEDS))
+@pytest.mark.parametrize("seed", sampled(range(SEEDS), CI_SEEDS))
 def test_no_deletion_loses_data_and_the_cluster_heals(seed):
     events = History(seed).run().events
     assert events["replica deleted"] or events["start without disks"], "masters that start empty delete nothing"

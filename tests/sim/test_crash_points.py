@@ -25,7 +25,7 @@ from tests.support.tiers import sampled
 pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
 AT_EVERY_STEP = (Fault.ANSWER_LOST, Fault.DIES_BEFORE)
 OTHERS_EVERY = 6  # steps, counted back from the last one
-CI_OPERATIONS = OPERATIONS.keys() - {"append", "compact", "put-large", "put-replace", "repack"}
+CI_OPERATIONS = OPERATIONS.keys() - {"append", "put-large", "put-replace"}
 
 
 @pytest.fixture(scope="module")

@@ -46,7 +46,6 @@ async def issue_after(cluster, recovery):
         server.stop()
     await recovery
     await wait_until(cluster, lambda: cluster.leader and cluster.master.clock.is_trusted)
-    await cluster.master.upgrade.raise_level("a new cluster")
     await cluster.ask(m.AcceptRollback())
     return await issue(cluster, "/new")
 

@@ -187,17 +187,6 @@ async def test_a_lost_tail_is_saved_in_reserved_room(cluster):
     assert getattr(cluster.chunks.view(handle), "length", None) == 1000
 
 
-@simulated("abc", level=6)
-async def test_before_level_7_a_reservation_refuses_a_write(cluster):
-    await set_quota(cluster)
-    await append(cluster, "/q/log", 100)
-    with pytest.raises(QuotaExceeded, match="kept for records"):
-        await cluster.put("/q/file", [ROOM - 100])
-    await cluster.put("/q/file", [ROOM // 2])
-    await cluster.change(m.SetQuota, "/q", -1, 3)
-    assert len(cluster.parts.tails) == 1
-
-
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=str)
 def test_the_scenarios_detect_the_fault(mutation):
     with mutation.mutation.installed(), pytest.raises((AssertionError, DfsError, ExceptionGroup)):

@@ -385,7 +385,6 @@ async def test_an_early_write_does_not_hide_an_empty_start_beside_small_files(cl
             await cluster.change(m.MakeDirectory, "/late")
         cluster.elect()
     await cluster.step(5)
-    await cluster.master.upgrade.raise_level("finish-upgrade")
     assert (await cluster.ask(m.AcceptRollback())).is_empty_start
     await cluster.change(m.MakeDirectory, "/late")
 

@@ -6,8 +6,6 @@ from unittest.mock import patch
 import pytest
 
 from dfs.errors import NotFound, Overloaded
-from dfs.master.state.commands import RaiseLevel
-from dfs.master.state.levels import LEVEL_VERSIONS
 from dfs.net import messages as m
 from dfs.net.stamps import LockMode, VersionLock
 from tests.support.sim.cluster.convergence import converge
@@ -171,16 +169,6 @@ def test_only_a_large_sweep_takes_short_steps_for_requests_that_do_not_wait_for_
         assert cluster.commands["ContinueSweep"] in steps
 
     scenario()
-
-
-@simulated("abc", level=LEVEL_VERSIONS)
-async def test_a_sweep_needs_no_new_command_before_the_upgrade_is_finished(cluster):
-    await cluster.master.leadership.propose_or_raise(RaiseLevel(LEVEL_VERSIONS))
-    await fill(cluster, "/d", 3)
-    with patch("dfs.master.state.versions.sweeps.STEP_MAX", 1):
-        await cluster.change(m.Rename, "/d/old", "/d/new")
-        await cluster.settle(lambda: cluster.parts.sweeps)
-    assert (cluster.parts.level, cluster.commands["ContinueSweep"]) == (LEVEL_VERSIONS, 0)
 
 
 @pytest.mark.full

@@ -138,10 +138,7 @@ class KeepDirectory(Mutation, frozen=True, array_like=True):
 
 @message(0x0B20)
 class CheckPut(Message, frozen=True, array_like=True):
-    """Fail as a CommitFile of `size` bytes with these fields would fail now, but change nothing. Reply: Done.
-
-
-    """
+    """Fail as a CommitFile of `size` bytes with these fields would fail now, but change nothing. Reply: Done."""
 
     path: str
     root_depth: int

@@ -21,7 +21,6 @@ from dfs.http.pieces import PIECE_SIZE
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind
 from dfs.net.stamps import VersionLock
-
 from dfs.s3.context import Context
 from dfs.s3.handlers.lifecycle import expiration_header
 from dfs.s3.handlers.locks import requested_lock

@@ -13,7 +13,6 @@ from dfs.client.watch.polling import Watcher
 from dfs.testing.cluster import wait_until
 from tests.support.credentials import both_credentials, client_with_key
 from tests.support.in_process.cluster import MemoryCluster
-from tests.support.in_process.commands import cluster_at_level
 from tests.support.mount.machine import Machine
 from tests.support.watching import WAIT_S, LocalCopy, copying
 
@@ -305,10 +304,3 @@ def test_what_cannot_be_watched_is_refused_by_the_call(admin):
             admin.watch(path)
     with pytest.raises(errors.InvalidArgument, match="settle"):
         admin.watch("/up", settle_s=float("nan"))
-
-
-def test_a_feed_without_inodes_is_refused(tmp_path):
-    with cluster_at_level(tmp_path, 2) as old, old.client() as client:
-        client.put(b"", "/used")  # an unused cluster upgrades itself
-        with pytest.raises(errors.Unsupported):
-            client.watch("/")

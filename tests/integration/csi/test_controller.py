@@ -7,7 +7,6 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
-from unittest.mock import AsyncMock, patch
 
 import grpc
 import pytest
@@ -19,7 +18,6 @@ from dfs.csi.node_key import key_text
 from dfs.csi.server import start_server
 from dfs.errors import ConfigError, ConnectionFailed, QuotaExceeded
 from dfs.master.admin.export import export_lines, import_pieces
-from dfs.master.admin.upgrade import UpgradeCoordinator
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import RaiseLevel
 from dfs.net import messages as m
@@ -207,24 +205,17 @@ def test_a_volume_of_the_first_driver_stays_unlimited_and_can_be_deleted(csi, cl
     assert not client.exists(f"{root}/old")
 
 
-def test_an_upgraded_cluster_has_no_default_limit_and_volumes_work_at_each_level(tmp_path, root):
-    with patch.object(UpgradeCoordinator, "raise_level", AsyncMock()):
-        cluster = MemoryCluster(tmp_path)
+def test_a_converted_cluster_has_no_default_limit(tmp_path, root):
     with (
-        patch.object(UpgradeCoordinator, "is_founding", return_value=False),
-        cluster,
+        MemoryCluster(tmp_path, level=6) as cluster,
         cluster.client() as client,
         served(Controller(cluster.access(), root)) as csi,
     ):
-        assert (code_of(csi.create, "early"), client.exists(root)) == ("UNAVAILABLE", False)
-        for level in (6, 7):
-            with patch("dfs.master.admin.upgrade.LEVEL", level):
-                cluster.run(cluster.masters[0].upgrade.raise_level("a test"))
-            csi.create("plain", parameters=pairs(CLAIM))
-            csi.create("limited", parameters=ratio(MIB))
-            assert [names_of(client, root, it) for it in ("plain", "limited")] == [0, 64]
-            csi.delete("plain")
-            assert len(list(cluster.masters[0].state.parts.trash.of_keys.rows())) == (level == 7)
+        csi.create("plain", parameters=pairs(CLAIM))
+        csi.create("limited", parameters=ratio(MIB))
+        assert [names_of(client, root, it) for it in ("plain", "limited")] == [0, 64]
+        csi.delete("plain")
+        assert len(list(cluster.masters[0].state.parts.trash.of_keys.rows())) == 1
 
 
 @pytest.mark.parametrize(("levels", "created"), [([7], 7), ([7, 7], 7), ([6, 7], 0)])

@@ -33,7 +33,8 @@ from dfs.net.blocking.listener import Listener, ServeLimits, serve_forever
 from dfs.net.blocking.local import LocalListener
 from dfs.net.messages import ChunkReport, Heartbeat, RegisterServer
 from dfs.net.parts import DiskReport, ReplicaReport
-from dfs.net.security.auth import ClusterKey, make_secret
+from dfs.net.security.auth import ClusterKey
+from dfs.net.security.secret_file import make_secret
 from dfs.rules.feature_level import LEVEL
 from dfs.rules.ids import ChunkHandle, new_server_id
 from dfs.runtime.clock import SYSTEM_CLOCK, Clock, Deadline

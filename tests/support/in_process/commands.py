@@ -1,7 +1,6 @@
 """Run `dfs` commands in this process against an in-process cluster, at any feature level."""
 
 from pathlib import Path
-from unittest import mock
 
 from click.testing import CliRunner, Result
 
@@ -41,5 +40,4 @@ class Dfs:
 
 def cluster_at_level(directory: Path, level: int) -> MemoryCluster:
     """Start a cluster whose upgrade has stopped at a feature level."""
-    with mock.patch("dfs.master.admin.upgrade.LEVEL", level):
-        return MemoryCluster(directory)
+    return MemoryCluster(directory, level=level)

@@ -11,11 +11,12 @@ from dfs.net.aio.server import RequestContext
 from dfs.net.parts import CallId, NewChunk, NewExtent
 from dfs.net.security.caller import NODE, Caller
 from dfs.rules.checksum import crc32c
+from dfs.rules.feature_level import LEVEL
 from dfs.rules.ids import ChunkHandle, SessionId
 from dfs.runtime.clock import Deadline
 from tests.support.in_process.masters import FakeChunkServer, MasterTrio, serve
 
-ALL = sum(~m.KeyRights.GOVERN)  # the rights of every feature level
+ALL = sum(~m.KeyRights.GOVERN)
 EXTENTS = (NewExtent(0, 0, 4),)
 
 
@@ -62,12 +63,12 @@ class User:
 
 
 class World:
-    """Masters at the newest feature level. `admin` has the cluster secret. Use it as a context manager."""
+    """Masters and one chunk server. `admin` has the cluster secret. Use it as a context manager."""
 
-    def __init__(self, names: tuple[str, ...] = ("m1",), **settings: Any) -> None:
+    def __init__(self, names: tuple[str, ...] = ("m1",), level: int = LEVEL, **settings: Any) -> None:
         self._runner = asyncio.Runner()
         self.run = self._runner.get_loop().run_until_complete
-        self.trio = self.run(MasterTrio(names, replication=1, **settings).start())
+        self.trio = self.run(MasterTrio(names, replication=1, **settings).start(level))
         self.master, self.state = self.trio.leader, self.trio.leader.state
         self.server = FakeChunkServer(self.trio, 1)
         self.run(self.server.join())

@@ -33,7 +33,7 @@ from dfs.net.messages import (
 from dfs.net.parts import CallId, CopyFailure, CopyReplica, DiskReport, LinkSample, NewChunk, NewExtent, ReplicaReport
 from dfs.net.security.auth import ClusterKey
 from dfs.net.security.caller import NODE
-from dfs.rules.feature_level import LEVEL, LEVEL_PREVIOUS
+from dfs.rules.feature_level import LEVEL
 from dfs.rules.ids import ChunkHandle, ServerId, new_session_id
 from dfs.runtime.clock import Deadline
 from dfs.testing.clock import FakeClock
@@ -52,11 +52,10 @@ def tasks_of(master: Master, *names: str) -> list[BackgroundTask]:
 
 
 async def create_cluster(leader: Master, level: int) -> None:
-    """Give a new cluster its feature level, as the daemon would. Below `LEVEL_PREVIOUS`, it awaits its conversion."""
+    """Give a new cluster its feature level, as the daemon would. One below `LEVEL_PREVIOUS` is then converted."""
     if level < LEVEL:
         await leader.leadership.propose_or_raise(RaiseLevel(level))
-    if level >= LEVEL_PREVIOUS:
-        await leader.conversion.run_once()
+    await leader.conversion.run_once()
 
 
 async def serve(master: Master, message: Message, context: RequestContext) -> Message:

@@ -2,7 +2,6 @@
 
 import time
 from itertools import islice
-from unittest import mock
 
 from dfs.master.cluster_clock import ALONE_AFTER_S
 from dfs.master.state.commands import ExpireVersions
@@ -25,8 +24,7 @@ class _Calendar(FakeClock):
 class TimedCluster(MemoryCluster):
     def __init__(self, folder, level=LEVEL):
         self.clock = _Calendar(wall_ms=int(time.time()) * 1000)
-        with mock.patch("dfs.master.admin.upgrade.LEVEL", level):
-            super().__init__(folder, chunk_servers=1, replication=1, clock=self.clock)
+        super().__init__(folder, chunk_servers=1, replication=1, clock=self.clock, level=level)
         self.clock.lead_s = ALONE_AFTER_S  # the master now trusts its clock, also after a jump
 
     @property

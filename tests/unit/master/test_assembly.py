@@ -74,7 +74,6 @@ def test_the_fast_path_and_the_general_path_give_the_same_reply(path: str, to: s
 def test_a_started_runner_proposes_the_options_at_an_election_and_stops_cleanly() -> None:
     async def test() -> None:
         trio = await MasterTrio(replication=2).start()
-        await trio.leader.upgrade.raise_level("a test")
         master, others = trio.masters["m2"], asyncio.all_tasks()
         assert (master.state.level, master.state.parts.replication) == (LEVEL, 3), "no task runs before `start`"
         master.runner.start()

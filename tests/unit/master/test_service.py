@@ -22,13 +22,11 @@ from dfs.errors import (
     Retry,
     TokenInvalid,
 )
-from dfs.master.state.commands import RaiseLevel
 from dfs.net.messages import (
     LIST_LIMIT_MAX,
     Allocate,
     AllocateReply,
     AppendExtents,
-    CommitFile,
     Copy,
     Delete,
     DeleteReply,
@@ -58,14 +56,10 @@ from dfs.net.messages import (
     StatReply,
     Touch,
     Undelete,
-    encode,
 )
 from dfs.net.parts import CallId, NewChunk, NewExtent
 from dfs.net.security.auth import Rights, check_token
-from dfs.net.security.caller import NODE
-from dfs.rules.checksum import crc32c
-from dfs.rules.feature_level import LEVEL
-from dfs.rules.ids import ChunkHandle, ServerId, new_session_id
+from dfs.rules.ids import ServerId, new_session_id
 from tests.support.in_process.masters import MIB, FakeChunkServer, MasterTrio
 
 
@@ -611,25 +605,5 @@ def test_cluster_status_shows_servers_space_and_what_is_missing() -> None:
         trio.group.elect("m2")
         reply = await trio.expect(GetClusterStatusReply, GetClusterStatus())
         assert {(server.state, server.heartbeat_age_s) for server in reply.servers} == {("late", -1.0)}
-
-    run(test())
-
-
-def test_older_client_never_gets_a_concurrently_committed_inline_chunk() -> None:
-    async def test() -> None:
-        trio, _ = await started(0)
-        await trio.leader.leadership.propose_or_raise(RaiseLevel(LEVEL))
-        chunk = NewChunk(ChunkHandle(b""), 5, crc32c(b"bytes"), (), b"bytes")
-        commit = CommitFile(trio.call(), "/f", (chunk,), (NewExtent(0, 0, 5),), 3)
-        trio.logs["m1"].hold()
-        coming = asyncio.ensure_future(trio.ask(commit))
-        await asyncio.sleep(0)
-        asked = asyncio.ensure_future(trio.refused(Locate("/f")))
-        await asyncio.sleep(0)
-        trio.logs["m1"].release()
-        assert isinstance(await coming, StatReply)
-        assert isinstance(await asked, NotEnoughServers), "the chunk must move to a chunk server, and there is none"
-        way = trio.leader.service.fast_paths[Locate.type_code]
-        assert not way(encode(Locate("/f")), 1.0, lambda _: None, NODE)
 
     run(test())

@@ -74,6 +74,7 @@ LIMITS = {  # the periods that have no setting
     "dfs.master.state.versions.rule.SETTLE_US": 5_000_000,
     "dfs.net.messages.versions.DAY_MS": DAY_MS,
 }
+CONVERTING = ("the masters are converting", "the masters are starting")
 EPOCH_MS = 1_700_000_000_000
 STEPS_MAX = 150  # seconds within which a condition must hold
 
@@ -93,7 +94,7 @@ class SimCluster:
     """`racks` has one letter for each server, or "-" if its label is missing. Keywords override the configuration.
 
     `machines` has one letter for each server too, and the masters then run on the first machines. Without it, each
-    node has its own.
+    node has its own. `level` is the highest feature level that the nodes support, and so that of the new cluster.
     """
 
     def __init__(self, racks: str, seed: int = 0, *, machines: str = "", level: int = LEVEL, **settings: Any) -> None:
@@ -205,7 +206,8 @@ class SimCluster:
             try:
                 return await call(self, None, self.leader.address, request, timeout_s)
             except Overloaded as error:
-                if error.message not in (write_guard.STARTING, write_guard.EMPTIED) or self.now > end_s:
+                is_starting = error.message in (write_guard.STARTING, write_guard.EMPTIED)
+                if not (is_starting or error.message.startswith(CONVERTING)) or self.now > end_s:
                     raise
             await asyncio.sleep(0.1)
         raise NoQuorum("there is no leader")

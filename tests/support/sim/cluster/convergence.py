@@ -10,7 +10,6 @@ from dfs.master.state.commands import BALANCE_ASKED
 from dfs.master.state.queries.listings import list_directory
 from dfs.master.state.tree.file_walk import visible_after
 from dfs.net import messages as m
-from dfs.rules.feature_level import LEVEL
 from dfs.rules.ids import ChunkHandle, allocated_ms, id_text
 from dfs.rules.partial_names import is_saved_upload
 from tests.support.sim.cluster.cluster import SimCluster
@@ -135,7 +134,7 @@ def _problems(cluster: SimCluster) -> Iterator[object]:
 
 def _unsaved_blocks(cluster: SimCluster, lost: set[ChunkHandle]) -> Iterator[object]:
     """A chunk that cannot be repaired must keep only the bytes that are lost."""
-    survey = Survey(cluster.parts, damaged=lost) if lost and cluster.level == LEVEL else None
+    survey = Survey(cluster.parts, damaged=lost) if lost else None
     for handle in sorted(it for it in lost if survey and not _is_repairable(cluster, it)):
         readable = cluster.oracle.blocks(cluster.parts, handle, cluster.readable_copies)
         for use in survey.uses(handle):
@@ -152,7 +151,7 @@ async def delete_everything(cluster: SimCluster, snapshots: Iterable[str]) -> No
     for _ in range(12):
         with contextlib.suppress(DfsError):
             await _delete_files(cluster, snapshots)
-            if cluster.level == LEVEL and not cluster.parts.is_untouched:
+            if not cluster.parts.is_untouched:
                 await cluster.ask(m.TakeBackup())
         await cluster.step(cluster.config.garbage_grace_s + 2)
         if not (left := _remaining(cluster)):

@@ -2,9 +2,8 @@
 
 import asyncio
 
-from dfs.master.state.levels import LEVEL_FIRST
 from dfs.net import messages as m
-from dfs.rules.feature_level import LEVEL
+from dfs.rules.feature_level import LEVEL, LEVEL_PREVIOUS
 from tests.support.sim.cluster.cluster import SimCluster
 from tests.support.sim.cluster.convergence import converge, delete_everything
 from tests.support.sim.cluster.events import administration, clients, master_faults, server_faults, versions
@@ -35,6 +34,7 @@ SHARED_MACHINES = (  # the same, and the machine of each server
 LAYOUTS = (*((*it, "") for it in TOPOLOGIES), *SHARED_MACHINES)
 EVENTS = Events(clients.EVENTS | administration.EVENTS | server_faults.EVENTS | master_faults.EVENTS)
 CHECK_EVERY_S = 20  # between two checks of the invariants of the state
+OLD_EVERY = 10  # one in so many histories begins with the conversion of an old state
 VERSIONED_FIRST = 1_000_000  # seeds from this one on have versioned directories
 VERSIONED_LAYOUTS = [it for it in LAYOUTS if len(it[0]) <= 4]  # more servers cost time, and do not affect versions
 STEP_LIMITS = {  # of which those seeds choose one each
@@ -51,9 +51,13 @@ class History:
         self._is_versioned = seed >= VERSIONED_FIRST
         layouts = VERSIONED_LAYOUTS if self._is_versioned else LAYOUTS
         racks, codes, machines = layouts[seed % len(layouts)]
-        level = LEVEL_FIRST if seed % 20 == 19 and not self._is_versioned else LEVEL
+        level = LEVEL_PREVIOUS if seed % 10 == 9 else LEVEL
         self.cluster = SimCluster(racks, seed, machines=machines, level=level, balance=bool(seed % 2))
         self._seed, self._run = seed, Run(self.cluster, racks, codes, EVENTS)
+        self._is_old = seed % OLD_EVERY == OLD_EVERY - 2 and not self._is_versioned
+        if self._is_old:
+            self.cluster.limits["dfs.master.state.old_formats.index_build.STEP_MAX"] = 1
+            self.cluster.paused.add("backup")
         if self._is_versioned:
             self.cluster.limits |= {name: self.cluster.rng.choice(values) for name, values in STEP_LIMITS.items()}
 
@@ -89,7 +93,9 @@ class History:
         run, rng = self._run, cluster.rng
         for directory in DIRECTORIES:
             await cluster.change(m.MakeDirectory, directory)
-        if cluster.level == LEVEL and rng.random() < 0.7:
+        if self._is_old:
+            await self._convert(cluster)
+        if rng.random() < 0.7:
             await cluster.change(m.SetErasure, "/cold", run.codes[0], 0)
         for _ in range(6):
             await cluster.put(run.path(), run.lengths(), rng.choice((2, 3)))
@@ -99,6 +105,23 @@ class History:
         cluster.wrong_parity_rate, cluster.after_request = rng.choice((0, 0.05)), self._interrupt
         for server in cluster.servers:
             server.page_size = rng.choice((3, m.REPORT_PAGE_MAX))
+
+    async def _convert(self, cluster: SimCluster) -> None:
+        """Store files at an old feature level, and replace the leader at random until they are converted."""
+        run, rng = self._run, cluster.rng
+        for _ in range(4):
+            await cluster.put(run.path(), run.lengths(), 3)
+        await cluster.recovery.restart_at(rng.randrange(1, LEVEL_PREVIOUS))
+        cluster.paused.remove("backup")
+        cluster.outcome_loss_rate = 0.1
+        while cluster.leader is None or cluster.master.conversion.is_pending:
+            await cluster.step(rng.uniform(0, 4 * cluster.commit_s))
+            if (leader := cluster.leader) is not None and rng.random() < 0.3:
+                cluster.count("leader killed in a conversion")
+                leader.stop()
+                leader.start()
+        cluster.outcome_loss_rate = 0.0
+        await cluster.step(cluster.config.dead_after_s)
 
     async def _interrupt(self, request: object) -> None:
         """Let events happen and time pass in the middle of a job, or between a plan and its jobs."""

@@ -14,12 +14,13 @@ from typing import Any
 
 from dfs.errors import DfsError, NoQuorum, NotLeader, OutcomeUnknown
 from dfs.master.raft_state import MasterState
-from dfs.master.state.commands import decode_command
+from dfs.master.state.commands import RaiseLevel, SkipIdentifiers, decode_command
 from dfs.master.state.parts import StateParts
 from dfs.raft.fitness import Fitness
 from dfs.raft.replicated_log import CheckpointFile, ChecksumStatus, LogStatus, Waiter
 from dfs.raft.storage.checkpoint import CheckpointHead, write_checkpoint
 from dfs.rules.checksum import crc32c
+from dfs.rules.feature_level import LEVEL_PREVIOUS
 from tests.support.sim.cluster.metadata import Image, Lineage
 lazy from tests.support.sim.cluster.cluster import SimCluster
 lazy from tests.support.sim.cluster.masters import SimMaster
@@ -90,6 +91,9 @@ class Replication:
     def commit(self, entry: bytes) -> Any:
         assert self.leader is not None
         command = decode_command(entry)[1]
+        is_converted = self.parts.level >= LEVEL_PREVIOUS and self.parts.is_indexed
+        if not (is_converted or isinstance(command, RaiseLevel | SkipIdentifiers)):
+            self._cluster.oracle.violations.append(f"{type(command).__name__} was proposed before the conversion")
         self._cluster.commands[type(command).__name__] += 1
         self._cluster.trace(command)
         self.entries.append(entry)

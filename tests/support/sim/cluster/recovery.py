@@ -18,7 +18,7 @@ from dfs.errors import Overloaded
 from dfs.master.admin.export import export_lines, import_pieces
 from dfs.master.backup.offline_exports import request_pin
 from dfs.master.raft_state import MasterState
-from dfs.master.state.levels import LEVEL_BACKUPS, LEVEL_KEPT_COPIES
+from dfs.master.state import commands, levels
 from dfs.master.state.queries.lineage import summarize
 from dfs.net import messages as m
 from dfs.rules.ids import id_text
@@ -31,6 +31,13 @@ lazy from tests.support.sim.cluster.cluster import SimCluster
 DOWNTIME_S = 1.0  # while the masters are stopped for a restore
 RETRY_S = 0.1
 RETRIES_MAX = 80
+LEVELS_OF_COMMANDS = {  # of those that a cluster logs by itself, unless every release has them
+    commands.BeginIncarnation: levels.LEVEL_WRITERS,
+    commands.FenceWriters: levels.LEVEL_WRITERS,
+    commands.AddMark: levels.LEVEL_HISTORY,
+    commands.SkipIdentifiers: levels.LEVEL_ID_SKIPS,
+    commands.PutHardware: levels.LEVEL_MACHINES,
+}
 
 
 class Recovery:
@@ -59,8 +66,7 @@ class Recovery:
         if len(taken) != 1:
             raise Overloaded("a backup was taken at the same time")
         self.exports += taken
-        if taken[0].parts.level >= LEVEL_BACKUPS:
-            self._claim_export(replication, taken[0], taken[0].captured_s)
+        self._claim_export(replication, taken[0], taken[0].captured_s)
         return taken[0]
 
     def _claim_export(self, replication: Replication, image: Image, since_s: float) -> None:
@@ -91,6 +97,30 @@ class Recovery:
         assert list(Image(replication.base).load().dump()) == pieces, "the state changed in a checkpoint or an export"
         for node in cluster.masters:
             node.start()
+
+    async def restart_at(self, level: int) -> Image:
+        """Restart all nodes with the journal that a release of an old level would have written; return its state.
+
+        The cluster must have stored only plain files and directories, and no backup.
+        """
+        cluster, replication = self._cluster, self._cluster.replication
+        for server in cluster.servers:
+            server.stop()
+            if level < levels.LEVEL_HISTORY:
+                server.disk.mark = None
+        await self._stop_masters()
+        logged, replication.entries, replication.state = replication.entries, [], MasterState()
+        for now_ms, command in map(commands.decode_command, logged):
+            if LEVELS_OF_COMMANDS.get(type(command), levels.LEVEL_FIRST) <= level:
+                stored = commands.RaiseLevel(level) if isinstance(command, commands.RaiseLevel) else command
+                replication.entries.append(commands.encode_command(now_ms, stored))
+                replication.state.apply_encoded(replication.entries[-1])
+        while replication.parts.index_build is not None:
+            replication.entries.append(commands.encode_command(replication.state.clock_ms, commands.RaiseLevel(level)))
+            replication.state.apply_encoded(replication.entries[-1])
+        for node in (*cluster.masters, *cluster.servers):
+            node.start()
+        return replication.image()
 
     async def restore(self, backup: m.BackupFile, *, absent: SimMaster | None = None, keeps_old: bool = False) -> None:
         """Run `dfs admin restore`. The master `absent` keeps its state. With `keeps_old`, the others set it aside."""
@@ -124,7 +154,7 @@ class Recovery:
         keep_newer_copies([node.config for node in masters], Inventory((), later, {}), summary, {}, str)
 
         def claim(name: str, image: Image, holds: Callable[[float], bool], backup: m.BackupFile | None = None) -> None:
-            if image.written_s > source.captured_s and source.parts.level >= LEVEL_KEPT_COPIES:
+            if image.written_s > source.captured_s:
                 time_ms = summarize(image.parts).changed_ms if backup is None else backup.taken_ms
                 replication.lineage.claims.append(Claim(name, image, cluster.now, holds, time_ms, backup))
                 cluster.count("newer copy kept", name, time_ms)
@@ -141,7 +171,7 @@ class Recovery:
             if backup is None:
                 request_pin(state, node.config.data_dir, state.clock_ms)
             node.start()
-        if backup is None and source.parts.level >= LEVEL_BACKUPS:
+        if backup is None:
             self._claim_export(replication, source, cluster.now)
 
     def _is_findable(self, backup: m.BackupFile, replication: Replication) -> Callable[[float], bool]:

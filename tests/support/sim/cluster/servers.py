@@ -6,7 +6,6 @@ from collections.abc import Iterable
 from typing import Any
 
 from dfs.errors import ChunkCorrupt, ChunkExists, ChunkNotFound, DfsError, DiskFull, NoQuorum, StaleReplica
-from dfs.master.state.levels import LEVEL_MACHINES
 from dfs.net import messages as m
 from dfs.net.parts import (
     ClientTraffic,
@@ -44,8 +43,7 @@ class SimServer(Node):
 
     def __init__(self, cluster: SimCluster, number: int, rack: str, place: str) -> None:
         """`place` is the letter of its machine, or "" for one of its own. A capital letter gives it another address."""
-        is_at_host = place.islower() or (place and cluster.level < LEVEL_MACHINES)
-        address = f"{host_of_machine(place.lower())}:{7500 + number}" if is_at_host else f"10.0.1.{number}:7500"
+        address = f"{host_of_machine(place.lower())}:{7500 + number}" if place.islower() else f"10.0.1.{number}:7500"
         super().__init__(cluster, f"c{number}", address)
         self.place, self.computer = place, place.lower() or self.name
         self.number, self.rack, self.server_id = number, rack, ServerId(bytes([len(cluster.servers) + 1]) * 16)

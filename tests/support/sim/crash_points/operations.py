@@ -2,15 +2,12 @@
 
 import io
 import tempfile
-from contextlib import AbstractContextManager
 from pathlib import Path
-from unittest import mock
 
-from dfs.client import DfsClient, filesystem
+from dfs.client import DfsClient
 from dfs.client.packs import PackEvents, PackItem
 from dfs.errors import DfsError
 from dfs.net.parts import NewAttributes
-from dfs.rules.feature_level import LEVEL
 from tests.support.sim.crash_points.world import CHUNK_SIZE, RECORD_SIZE, Operation, Scope
 
 SMALL, LARGE = b"small" * 100, bytes(range(256)) * 600  # one message; three chunks
@@ -33,11 +30,6 @@ def _tree(client: DfsClient, directory: str) -> None:
         _put(client, f"{directory}/{name}", data)
 
 
-def _many_extents(client: DfsClient, directory: str) -> None:
-    for number in range(6):
-        client.append(io.BytesIO(SMALL[number:]), f"{directory}/a")
-
-
 def _grown(client: DfsClient, directory: str) -> None:
     client.append_record(f"{directory}/log", b"first record\n" * 1000)
 
@@ -54,13 +46,8 @@ def _trashed(client: DfsClient, directory: str) -> None:
     client.delete(f"{directory}/t", recursive=True)
 
 
-def _half_empty_pack(client: DfsClient, directory: str) -> None:
-    _put_many(client, directory, 40, 5000)
-    for number in range(30):
-        client.delete(f"{directory}/{number}", skip_trash=True)
-
-
-def _put_many(client: DfsClient, directory: str, count: int = 6, size: int = 900) -> None:
+def _put_many(client: DfsClient, directory: str) -> None:
+    count, size = 6, 900
     failures: list[DfsError] = []
 
     def put_separately(item: PackItem) -> None:
@@ -90,22 +77,6 @@ class _RollOver:
                 self.acknowledged += RECORD_SIZE
 
 
-def _in_client() -> AbstractContextManager[object]:
-    """Compact as below feature level 3, where the client takes all the steps."""
-    return mock.patch.object(filesystem, "LEVEL_COMPACTION", LEVEL + 1)
-
-
-def _compact(client: DfsClient, directory: str) -> None:
-    with _in_client():
-        client.compact(f"{directory}/a")
-
-
-def _repack(client: DfsClient, directory: str) -> None:
-    with _in_client():
-        report = client.repack(directory)
-    assert report.file_count + report.conflict_count, "the repack must have files to move"
-
-
 def _empty_trash(client: DfsClient, directory: str) -> None:
     ids = [entry.trash_id for entry in client.list_trash() if entry.path.startswith(directory + "/")]
     client.empty_trash(ids[0])
@@ -127,7 +98,6 @@ OPERATIONS: dict[str, Operation] = {
     "set-attributes": Operation(_one, lambda c, d: c.set_attributes(f"{d}/a", NewAttributes(mode=0o600, uid=7))),
     "create-exclusive": Operation(_nothing, lambda c, d: c.create_file(f"{d}/a")),
     "symlink": Operation(_one, lambda c, d: c.symlink("a", f"{d}/b")),
-    "compact": Operation(_many_extents, _compact, is_visible=False),
     "concat": Operation(_tree, lambda c, d: c.concat(f"{d}/t/a", [f"{d}/t/b", f"{d}/t/d/c"])),
     "copy": Operation(_one, lambda c, d: c.copy(f"{d}/a", f"{d}/b")),
     "copy-tree": Operation(_tree, lambda c, d: c.copy(f"{d}/t", f"{d}/u", recursive=True)),
@@ -144,5 +114,4 @@ OPERATIONS: dict[str, Operation] = {
     "append-roll-over": Operation(
         _grown, _ROLL_OVER.act, scope=Scope.RECORD, acknowledged=lambda: _ROLL_OVER.acknowledged
     ),
-    "repack": Operation(_half_empty_pack, _repack, is_visible=False),
 }

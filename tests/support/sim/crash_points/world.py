@@ -220,14 +220,13 @@ class Operation:
     """An operation under test: `prepare` sets up a directory, and `act` runs the operation in it.
 
     `scope` is the unit that must change atomically. `acknowledged` returns the bytes of records acknowledged to the
-    last `act`. `is_visible` says whether the operation changes anything that users can see.
+    last `act`.
     """
 
     prepare: Callable[[DfsClient, str], None]
     act: Callable[[DfsClient, str], object]
     scope: Scope = Scope.ALL
     acknowledged: Callable[[], int] = lambda: 0
-    is_visible: bool = True
 
 
 class CrashWorld:
@@ -238,7 +237,6 @@ class CrashWorld:
         self.cluster = MemoryCluster(
             directory, masters=2, chunk_servers=4, chunk_size=CHUNK_SIZE, clock=self.clock, is_on_disk=is_on_disk
         )
-        self.cluster.run(self.leader.upgrade.raise_level("a test"))  # so that chunks record their writers
         self._restarts = 0
 
     def close(self) -> None:
@@ -409,9 +407,7 @@ class CrashPoints:
                 operation.act(acting, directory)
             self._after = visible_state(client, directory)
         assert steps.count, f"{name} sends no messages"
-        assert (self._after != self._before) is operation.is_visible, (
-            f"{name} {'has no' if operation.is_visible else 'has a'} visible effect"
-        )
+        assert self._after != self._before, f"{name} has no visible effect"
         self.steps = steps.count
 
     def _ready(self, client: DfsClient) -> str:

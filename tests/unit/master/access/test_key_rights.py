@@ -88,7 +88,6 @@ def cases(user: User, d: str, inode: int) -> list[tuple[str, m.Message]]:
         ("l", m.ListTrash()),
         ("l", m.FollowChanges(0, 0, user.session, 0)),
         ("l", m.WatchInodes(0, 0, user.session, 0, (), 0, True)),
-
         ("r", m.TraceExtents((), ())),
         ("r", m.CheckVersion(1)),
         ("r", m.SummarizeEdits(f, 1)),

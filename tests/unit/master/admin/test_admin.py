@@ -20,7 +20,7 @@ from dfs.errors import (
 )
 from dfs.master.admin import upgrade
 from dfs.master.raft_state import MasterState
-from dfs.master.state.commands import SetServerMode
+from dfs.master.state.commands import SetServerMode, encode_command
 from dfs.master.state.handlers.table import COMMANDS
 from dfs.master.state.operations.declarations import Since
 from dfs.master.state.queries.listings import stat_path
@@ -259,6 +259,52 @@ def test_upgrade_finishes_only_when_every_master_has_persisted_the_level(
 
     monkeypatch.setattr(upgrade, "RAISE_WAIT_S", 0.05)
     run(test, LEVEL_PREVIOUS)
+
+
+def test_chunk_server_older_than_the_previous_release_cannot_register() -> None:
+    async def test(trio: MasterTrio) -> None:
+        server = FakeChunkServer(trio, 1)
+        server.level = LEVEL_PREVIOUS - 1
+        with pytest.raises(InvalidArgument, match="stop all nodes, and upgrade them"):
+            await server.register()
+        assert (await server.beat()).must_register
+        assert not trio.leader.state.parts.servers
+
+    run(test)
+
+
+async def unconverted() -> MasterTrio:
+    """Return empty masters whose leader has proposed nothing yet."""
+    trio = MasterTrio()
+    for name in trio.group.names:
+        await trio.start_master(name)
+    trio.group.elect("m1")
+    return trio
+
+
+def test_new_cluster_with_a_master_of_the_previous_release_begins_at_its_level() -> None:
+    async def test() -> None:
+        trio = await unconverted()
+        trio.logs["m3"].level = LEVEL_PREVIOUS
+        await trio.leader.conversion.run_once()
+        assert trio.leader.state.level == LEVEL_PREVIOUS
+
+    asyncio.run(test())
+
+
+def test_leader_with_unapplied_log_does_not_treat_an_old_cluster_as_new() -> None:
+    async def test() -> None:
+        trio = await unconverted()
+        log = trio.logs["m1"]
+
+        async def apply_earlier_term(timeout_s: float) -> None:
+            await log.propose(encode_command(trio.clock.wall_ms(), MakeDirectory(trio.call(), "/d")), timeout_s)
+
+        log.read_barrier = apply_earlier_term  # type: ignore[method-assign]
+        await trio.leader.conversion.run_once()
+        assert trio.leader.state.level == LEVEL_PREVIOUS, "a rollback to the previous release must stay possible"
+
+    asyncio.run(test())
 
 
 def test_drained_server_does_not_block_an_upgrade() -> None:

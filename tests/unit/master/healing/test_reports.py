@@ -128,7 +128,9 @@ def test_a_new_leader_asks_for_registration_and_a_report() -> None:
         assert (await server.beat()).must_register
         await server.register()
         assert (await server.beat()).must_report
-        error = await trio.refused(RegisterServer(server.server_id, "c1", server.address, "r", b"1", 1), to="m1")
+        error = await trio.refused(
+            RegisterServer(server.server_id, "c1", server.address, "r", b"1", 1, level=LEVEL), to="m1"
+        )
         assert isinstance(error, NotLeader)
         assert error.details["leader"] == "10.0.0.2:7400"
 
@@ -140,7 +142,7 @@ def test_restart_at_the_same_address_is_accepted_immediately_and_reports() -> No
         trio, (server,) = await started(1)
         server.incarnation = b"second"
         assert (await server.beat()).must_register
-        reply = await trio.ask(RegisterServer(server.server_id, "c1", server.address, "r1", b"second", 5))
+        reply = await trio.ask(RegisterServer(server.server_id, "c1", server.address, "r1", b"second", 5, level=LEVEL))
         assert reply == RegisterServerReply("test")
         assert (await server.beat()).must_report
 
@@ -189,13 +191,13 @@ def test_copy_that_reaches_a_new_leader_first_does_not_displace_the_original() -
 @pytest.mark.parametrize(
     "nonsense",
     [
-        RegisterServer(ServerId(b"short"), "c1", "h:1", "r", b"1", 1),
-        RegisterServer(ServerId(b"x" * 16), "c1", "h:1", "r", b"", 1),
-        RegisterServer(ServerId(b"x" * 16), "c1", "h:1", "r", b"1", 0),
-        RegisterServer(ServerId(b"x" * 16), "", "h:1", "r", b"1", 1),
-        RegisterServer(ServerId(b"x" * 16), "c1\n", "h:1", "r", b"1", 1),
-        RegisterServer(ServerId(b"x" * 16), "c1", "h:1", "r" * 65, b"1", 1),
-        RegisterServer(ServerId(b"x" * 16), "c1", "nowhere", "r", b"1", 1),
+        RegisterServer(ServerId(b"short"), "c1", "h:1", "r", b"1", 1, level=LEVEL),
+        RegisterServer(ServerId(b"x" * 16), "c1", "h:1", "r", b"", 1, level=LEVEL),
+        RegisterServer(ServerId(b"x" * 16), "c1", "h:1", "r", b"1", 0, level=LEVEL),
+        RegisterServer(ServerId(b"x" * 16), "", "h:1", "r", b"1", 1, level=LEVEL),
+        RegisterServer(ServerId(b"x" * 16), "c1\n", "h:1", "r", b"1", 1, level=LEVEL),
+        RegisterServer(ServerId(b"x" * 16), "c1", "h:1", "r" * 65, b"1", 1, level=LEVEL),
+        RegisterServer(ServerId(b"x" * 16), "c1", "nowhere", "r", b"1", 1, level=LEVEL),
     ],
 )
 def test_invalid_registration_is_rejected(nonsense: RegisterServer) -> None:

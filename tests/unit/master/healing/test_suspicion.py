@@ -15,6 +15,7 @@ from dfs.master.servers.view import COPY_SHARE
 from dfs.net import messages as m
 from dfs.net.parts import LinkSample
 from dfs.raft.fitness import FollowerReport
+from dfs.rules.feature_level import LEVEL
 from dfs.rules.protection import Location
 from tests.support.in_process.healing import Scene, run
 from tests.support.in_process.masters import MIB
@@ -394,7 +395,7 @@ def test_refused_clone_never_takes_the_id_of_its_original() -> None:
 def test_server_that_has_moved_gets_its_id_after_the_old_process_has_gone() -> None:
     async def test() -> None:
         scene = await Machines.of()
-        moved = m.RegisterServer(scene.servers["c1"].server_id, "c1", "10.0.1.9:7500", "r1", b"moved", 1)
+        moved = m.RegisterServer(scene.servers["c1"].server_id, "c1", "10.0.1.9:7500", "r1", b"moved", 1, level=LEVEL)
         scene.away.add("c1")
         await scene.trio.refused(moved)
         await scene.in_use(3)

@@ -3,7 +3,6 @@
 import contextlib
 
 from dfs.errors import DfsError
-from dfs.master.state.levels import LEVEL_OBJECTS
 from dfs.net import messages as m
 from dfs.rules.partial_names import partial_file_name, upload_name
 from tests.support.in_process.masters import MIB
@@ -29,8 +28,7 @@ async def put(run: Run) -> None:
 @event(1)
 async def leave_upload(run: Run) -> None:
     """Save the beginning of a resumable upload, which the leader must remove."""
-    if run.cluster.level >= LEVEL_OBJECTS:  # as in dfs.sync.resume.upload
-        await run.cluster.put(f"/hot/{upload_name('video')}/{partial_file_name('video')}", run.lengths())
+    await run.cluster.put(f"/hot/{upload_name('video')}/{partial_file_name('video')}", run.lengths())
 
 
 @event(10)

@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 
 from dfs.errors import DfsError
-from dfs.rules.feature_level import LEVEL
 from tests.support.in_process.masters import MIB
 from tests.support.sim.cluster.events.run import Events, Run
 from tests.support.sim.cluster.masters import SimMaster
@@ -71,7 +70,7 @@ async def power_cut(run: Run) -> None:
 async def recover(run: Run) -> None:
     """Take copies of the metadata, later return to one, and continue with the usual next steps."""
     cluster, rng = run.cluster, run.rng
-    for _ in range(rng.choice((0, 1, 1, 1, 2)) if cluster.level == LEVEL else 0):
+    for _ in range(rng.choice((0, 1, 1, 1, 2))):
         for name in ("backup", "export", "put", "append", "backup", "put", "append"):
             if rng.random() < 0.8:
                 run.happen(name)

@@ -6,7 +6,6 @@ import shutil
 import stat
 import struct
 import subprocess
-from unittest import mock
 
 import pytest
 
@@ -98,7 +97,7 @@ FILES = {
 DIRECTORIES = {
     "MakeDirectory": lambda master: master.do(m.MakeDirectory, "/d/x"),
     "PutDirectory": lambda master: master.do(m.PutDirectory, "/d/x", 1),
-    "CreateKey": lambda master: master.do(m.CreateKey, b"k" * 16, "k", "/d/x", 1, owner=(7, 8)),
+    "CreateKey": lambda master: master.do(m.CreateKey, b"k" * 16, "k", "/d/x", 1, creator=(7, 8)),
     "parent": lambda master: master.do(m.MakeDirectory, "/d/x/y", True),
     "implicit parent": lambda master: master.do(m.ComposeFile, "/d/x/y", 1, ()),
 }
@@ -153,9 +152,8 @@ def test_an_access_key_with_an_owner_inherits_the_group():
         }
 
 
-@pytest.mark.parametrize("level", [3, 4])
-def test_a_copy_step_into_the_root_directory_gets_the_owner_of_the_key(level):
-    with mock.patch("dfs.master.admin.upgrade.LEVEL", level), World() as world:
+def test_a_copy_step_into_the_root_directory_gets_the_owner_of_the_key():
+    with World() as world:
         user = world.key("team", "/", owner=(7, 8))
         world.admin.put("/source/program", attributes=NewAttributes(mode=0o4755))
         user.do(m.CopyStep, "/source", "/", 0, "a")
