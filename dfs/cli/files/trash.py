@@ -85,7 +85,8 @@ def trash_command() -> None:
 def trash_ls(cli: Cli, path: str | None, human: bool, as_json: bool) -> None:
     """List the trash, oldest first.
 
-    With PATH, list only entries for PATH, its descendants and its ancestors.
+    With PATH, list only entries for PATH, its descendants and its ancestors. KEY is the access key that deleted or
+    replaced an entry, and UID the user who did so on a mount. A key sees only its own name.
     """
     root = cli.resolve(path) if path is not None else "/"
     entries = (
@@ -103,12 +104,15 @@ def trash_ls(cli: Cli, path: str | None, human: bool, as_json: bool) -> None:
             output.local_time(entry.expires_ms),
             entry.kind.name.lower(),
             output.size_column(entry.size, human=human),
+            entry.key or "-",
+            "-" if entry.uid is None else str(entry.uid),
             output.display(entry.path),
         )
         for entry in entries
     ]
     if rows:
-        output.lines(output.table([("ID", "DELETED", "EXPIRES", "TYPE", "SIZE", "PATH"), *rows], right=(0, 4)))
+        heading = "ID", "DELETED", "EXPIRES", "TYPE", "SIZE", "KEY", "UID", "PATH"
+        output.lines(output.table([heading, *rows], right=(0, 4)))
     else:
         output.message("the trash is empty" if root == "/" else f"nothing from {output.display(root)} is in the trash")
 
