@@ -456,7 +456,7 @@ class Names:
         self.check_new_name(header, parent, name)
         mode = stat.S_IFDIR | mode & PERMISSIONS
         new, asked_s = self.new_attributes(header, parent, mode, umask), time.monotonic()
-        status = self._client.make_directory(parent.entry_path(name), attributes=new)
+        status = self._client.create_directory(parent.entry_path(name), new)
         return (self.created(parent, name, status, asked_s)[0],)
 
     def _make_symlink(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:

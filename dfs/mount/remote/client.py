@@ -19,6 +19,7 @@ from dfs.client.read.open_file import DfsFile, extent_at, sealed_size_of
 from dfs.client.rpc.cluster_identity import ClusterIdentity
 from dfs.client.rpc.interceptors import Interceptor
 from dfs.mount.cache.directory_ctimes import DirectoryCtimes
+from dfs.mount.changes.authors import CallerUid
 from dfs.mount.changes.commit_plan import changed_spans
 from dfs.mount.changes.dirty_ranges import DirtyRanges
 from dfs.mount.handover.calls import CallJournal
@@ -106,6 +107,8 @@ class MountClient:
             self.waits,
             # A deferred mutation ends here, before it gets a call ID.
             self.write_back,
+            # The UID is recorded with the call, so a replay keeps it.
+            CallerUid(),
             # The token is recorded with the call, so a replay is fenced by the lock under which it was first sent.
             FencingToken(lambda: self.delegations.fence()),  # noqa: PLW0108 - it is assigned later
             # A replayed call ends here if its reply is recorded. Otherwise the recorded message goes on in its place.
@@ -242,6 +245,10 @@ class MountClient:
         return Space(size, max(0, free_size), inodes, max(0, free_inodes))
 
     # --- the namespace ----------------------------------------------------------------------------------------
+
+    def create_directory(self, path: str, attributes: NewAttributes) -> FileStatus:
+        """Create a directory. Unlike the library, send no umask, so that the caller owns it in any directory."""
+        return self.core.change(lambda call: m.MakeDirectory(call, path, False, attributes), m.StatReply).status
 
     def create_entry(self, path: str, attributes: NewAttributes, link: bytes = b"") -> FileStatus:
         """Create an empty file, a special file or a symbolic link to `link`; raise `AlreadyExists`."""
