@@ -12,6 +12,7 @@ from dfs.errors import DfsError, InvalidArgument, NotFound
 from dfs.mount.access_key import OwnerMap
 from dfs.mount.cache.eviction import Evictor
 from dfs.mount.cache.nodes import Node, Nodes
+from dfs.mount.changes.authors import run_as_caller
 from dfs.mount.data.content import Content
 from dfs.mount.data.memory import Memory
 from dfs.mount.data.object_metadata import ObjectMetadata
@@ -186,7 +187,8 @@ class Filesystem:
         self._write_back.enable(sender, self._nodes, handover.calls, credentials, memory_size)
 
     def _wrapped(self, handlers: dict[type[k.Body], Handler]) -> dict[type[k.Body], Handler]:
-        """Add fencing, revealing, the lease of unlinked files and the reports of rejected changes to the handlers."""
+        """Add the caller's UID, fencing, revealing, the lease of unlinked files and the reports of rejected changes."""
+        handlers |= {body: partial(run_as_caller, handlers[body]) for body in (*_MUTATING, k.Open, k.Write)}
         handlers |= {body: partial(self._mutate, handlers[body]) for body in _MUTATING}
         handlers |= {body: _followed(handlers[body], self._lease.note_deletion) for body in _DELETING}
         if self._write_back.is_enabled:

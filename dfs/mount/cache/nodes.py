@@ -351,10 +351,6 @@ class Nodes:
         """Return the node of an inode outside the snapshots."""
         return self._by_inode.get(inode)
 
-    def with_inode(self, inode: int) -> list[Node]:
-        node = self._by_inode.get(inode)
-        return [] if node is None else [node]
-
     def is_uncached(self, node_id: int) -> bool:
         """Return whether the attributes of a node need no invalidation."""
         node = self._nodes.get(node_id)

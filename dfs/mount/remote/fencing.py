@@ -21,6 +21,7 @@ from typing import Final
 import msgspec
 
 from dfs.client.calls.locks import HolderListener, LockHolder, OwnerKey, owner_key
+from dfs.mount.changes.authors import Author, current_uid
 from dfs.mount.handover.state import HandoverState, HeldLocksNote
 from dfs.net.lock_ranges import Lock, LockKey, with_lock, without_range
 from dfs.net.messages import ANY_SESSION
@@ -80,6 +81,7 @@ class Scope(msgspec.Struct, frozen=True):
 
     inode: int | None
     sessions: Sessions
+    author: Author | None = None  # of the file's uncommitted changes
 
     def overlaps(self, other: Scope) -> bool:
         return self.inode == other.inode or self.sessions.overlaps(other.sessions)
@@ -93,9 +95,11 @@ def changing(scope: Scope | None) -> Iterator[None]:
     """Attribute this thread's mutations to `scope`. Mutations outside such a block, like lease renewals, change no
     user data and are never fenced."""
     token = current_change.set(scope)
+    uid_token = current_uid.set(None if scope is None or scope.author is None else scope.author.uid)
     try:
         yield
     finally:
+        current_uid.reset(uid_token)
         current_change.reset(token)
 
 

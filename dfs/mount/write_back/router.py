@@ -21,6 +21,7 @@ from dfs import errors, paths
 from dfs.client.rpc.interceptors import Ask, Interceptor, Mutate
 from dfs.client.write.upload import NO_CALL
 from dfs.mount.cache.nodes import Node, Nodes
+from dfs.mount.changes.authors import current_uid
 from dfs.mount.handover.calls import CallJournal
 from dfs.mount.write_back.activity import Activity
 from dfs.mount.write_back.delegate import Delegate
@@ -219,7 +220,8 @@ class Router(Interceptor):
         planned = plan(Context(view, self._credentials, replication, time_us, number, len(data)), message)
         if not delegate.spend(planned.change, len(data)):
             raise _Full
-        self.sender.add(Queued(planned.change, data, planned.entries, sessions), message, planned.reply)
+        change = replace(planned.change, uid=current_uid.get())
+        self.sender.add(Queued(change, data, planned.entries, sessions), message, planned.reply)
         for path, status in planned.updates:
             if status is not None and status.kind is Kind.DIRECTORY and status.inode in view:
                 self._observe([(status.inode, view.existing(path).ctime_us, status.ctime_us)])

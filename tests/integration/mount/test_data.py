@@ -288,7 +288,7 @@ def test_data_that_cannot_be_committed_does_not_exceed_the_memory_bound(cluster,
     machine, refused = Machine(cluster, memory_size=20_000), []
     try:
         for number in range(8):
-            handle = over_quota(machine, "bounded", f"f{number}")[1]
+            handle = over_quota(machine, f"bounded{number}")[1]
             for offset in 0, 10_000, 20_000:  # a program that ignores errors
                 try:
                     machine.write(handle, bytes(10_000), offset)
@@ -296,7 +296,8 @@ def test_data_that_cannot_be_committed_does_not_exceed_the_memory_bound(cluster,
                     refused.append(error_number(error))
         assert machine.filesystem._files._services.memory._size < 60_000
         assert (refused[0], refused[-1]) == (errno.EDQUOT, errno.ENOSPC)
-        machine.client.quotas.set("/bounded", stored_size=1 << 30)
+        for number in range(8):
+            machine.client.quotas.set(f"/bounded{number}", stored_size=1 << 30)
         machine.ask(k.GetXattr(STORED, 128))
         machine.write(handle, b"room again")
     finally:
