@@ -280,6 +280,7 @@ class Heartbeats:
 
 CONNECT_TIMEOUT_S = 1.0  # a master with a slower handshake is skipped
 REPLY_TIMEOUT_S = 3.0  # for a heartbeat; also how long a hung leader can block this server
+SEARCH_LOG_INTERVAL_S = 60.0  # between two log lines that say why no leader is found
 
 _NOT_THE_LEADER = (errors.NotLeader, errors.NoQuorum)
 _NOT_REACHED = (errors.AuthenticationFailed, errors.ConnectionFailed, errors.DeadlineExceeded, errors.ProtocolError)
@@ -305,6 +306,7 @@ class LeaderConnection:
         self._channel: Channel | None = None
         self._hint = self._masters.all[0]
         self._is_found = False
+        self._log_at_s = 0.0
         self._is_closed = False
         self.acknowledged: Acknowledged | None = None  # the last heartbeat
 
@@ -362,8 +364,13 @@ class LeaderConnection:
         self._is_found, self._hint = True, address
 
     def _lost(self, tried: dict[str, str]) -> None:
-        if self._is_logged and self._is_found and not self._is_closed:
-            log.warning("leader_lost", tried="; ".join(f"{address}: {why}" for address, why in tried.items()))
+        reasons = "; ".join(f"{address}: {why}" for address, why in tried.items())
+        if self._is_logged and not self._is_closed:
+            if self._is_found:
+                log.warning("leader_lost", tried=reasons)
+            elif time.monotonic() >= self._log_at_s:
+                log.info("leader_not_found", tried=reasons)
+                self._log_at_s = time.monotonic() + SEARCH_LOG_INTERVAL_S
         self._is_found = False
 
     def _drop(self) -> None:
