@@ -65,7 +65,7 @@ OPINION_TIMEOUT_S = 0.25  # for each of those polls
 CONNECT_TIMEOUT_S = 1.0  # for the first connection and handshake; doubles in the same way
 RESEND_WITHIN_S = 600.0  # a mutation is not resent after this time, which is far below any session_expiry
 UNRESPONSIVE_S = 2.0  # an unresponsive master is skipped for this long, unless all are unresponsive
-UNREACHABLE_GRACE_S = 5.0  # keep retrying for this long when all masters refuse connections, as during a restart
+UNREACHABLE_GRACE_S = 5.0  # a client that has never reached its cluster retries for this long, as during a start
 REFRESH_S = 10.0  # how often a client in use asks the leader for the current masters
 SHORT_ATTEMPT_S = 1.0  # the timeout of a shorter retry says nothing about the master
 FALLBACK_AFTER_S = 3.0  # without a leader for this long, former addresses are tried too
@@ -106,8 +106,9 @@ class _CallAttempts:
         self.retries = 0
         self.answered: set[str] = set()
         self.unreached: set[str] = set()  # the masters whose latest attempt got no reply
-        self.unconnected: set[str] = set()  # those of them to which the network carried no connection
-        self.has_lost_network = False  # the call was cut off from a cluster that the client had reached
+        self.unconnected: set[str] = set()  # those of them to which no connection could be made
+        self.unrouted: set[str] = set()  # those of them for which the network may be the reason
+        self.has_lost_contact = False  # the call could not connect to a cluster that the client had reached
         self.redirects: dict[str, DfsError] = {}  # by address: the latest reply, if it named a leader
         self.timeouts: dict[str, int] = {}
         self.last_results: dict[str, str] = {}  # by address: a summary of the latest reply or failure
@@ -130,6 +131,11 @@ class _CallAttempts:
     @property
     def is_cut_off(self) -> bool:
         """Whether the network may be the reason why the latest attempt at each master has failed."""
+        return bool(self.unrouted) and self.unrouted.issuperset(self.last_results)
+
+    @property
+    def is_unconnected(self) -> bool:
+        """Whether the latest attempt at each master has failed to connect."""
         return bool(self.unconnected) and self.unconnected.issuperset(self.last_results)
 
     @property
@@ -163,6 +169,7 @@ class _CallAttempts:
         self.retryable_error = None
         self.overloads.pop(address, None)
         self.unconnected.discard(address)
+        self.unrouted.discard(address)
         return self._attempt_s
 
     def record_timeout(self, address: str, result: str, deadline: Deadline) -> None:
@@ -213,7 +220,9 @@ class Masters:
         self._pool = pool
         self._attempt_timeout_s = attempt_timeout_s
         self._unreachable_grace_s = unreachable_grace_s
-        self.fails_early = True  # a call need not use its whole timeout if all masters or chunk servers refuse it
+        # A call need not use its whole timeout if all masters or chunk servers refuse it. Once a master has replied,
+        # a refusal is taken for a restart.
+        self.fails_early = True
         self.outage = Outage()
         self._owner = ForkGuard()  # check before locking: a forked child inherits locks held by other threads
         self._lock = threading.Lock()
@@ -266,7 +275,7 @@ class Masters:
         """Send one request to the master at `address`, whether or not it is the leader."""
         self._owner.check()
         answer = self._pool.call(address, message, deadline, verify=self._verify)
-        self.outage.record_reply()
+        self._record_reply()
         return expect(answer, reply)
 
     def call[T: m.Message](
@@ -455,7 +464,7 @@ class Masters:
                 self._level.verify(channel, message, attempt)
                 is_sent = True
                 answer = self._exchange(address, channel, message, attempt, asked)
-                self.outage.record_reply()
+                self._record_reply()
                 is_refused = isinstance(answer, m.ErrorReply) and answer.code == AuthenticationFailed.code
                 if not (is_refused and self._pool.has_newer_key(channel.key)):
                     return answer
@@ -486,8 +495,10 @@ class Masters:
             self._forget_leader(address)
         history.is_uncertain |= is_sent
         history.unreached.add(address)
-        if not is_sent and is_network_failure(failure, has_proxy=bool(self._pool.proxy)):
+        if not is_sent:
             history.unconnected.add(address)
+            if is_network_failure(failure, has_proxy=bool(self._pool.proxy)):
+                history.unrouted.add(address)
         log.debug("master_attempt_failed", address=address, reason=failure.message)
         return None
 
@@ -538,9 +549,12 @@ class Masters:
             with self._lock:
                 self._leader = address
                 self._unresponsive_until_s.pop(address, None)
-                if self._pool.proxy:  # it has worked, so a refusal now means that the tunnel is being restarted
-                    self.fails_early = False
             self._add_addresses((address,))
+
+    def _record_reply(self) -> None:
+        if not self.outage.has_reached:
+            self.fails_early = False
+        self.outage.record_reply()
 
     def _add_addresses(self, addresses: tuple[str, ...]) -> None:
         if self.known.add(addresses) and self.known.file is not None:
@@ -595,7 +609,7 @@ class Masters:
     # --- failing a call -------------------------------------------------------------------------------------
 
     def _is_over(self, deadline: Deadline, history: _CallAttempts) -> bool:
-        return deadline.has_passed or (history.has_lost_network and self.outage.is_abandoned)
+        return deadline.has_passed or (history.has_lost_contact and self.outage.is_abandoned)
 
     def _check_retry(self, message: m.Message, deadline: Deadline, history: _CallAttempts) -> None:
         """Return if the masters should be tried again; otherwise raise the most informative error seen so far."""
@@ -604,12 +618,13 @@ class Masters:
         if not history.answered and (refusal := history.majority_refusal(self.addresses)):
             raise _refused_resend(refusal.message) if is_in_doubt else refusal
         if not self._is_over(deadline, history):
-            if history.is_cut_off and self.outage.has_reached and not history.refusals:
-                history.has_lost_network = True
+            may_return = history.is_cut_off or (history.is_unconnected and not self.fails_early)
+            if may_return and self.outage.has_reached and not history.refusals:
+                history.has_lost_contact = True
                 self.outage.record_wait(waited_s, history.results)
             if history.answered or history.timeouts or history.is_uncertain or history.overloads:
                 return  # a master is running, so it may recover or a leader may be elected
-            if history.has_lost_network and not history.refusals:
+            if history.has_lost_contact and not history.refusals:
                 return
             if not history.refusals and (waited_s < self._unreachable_grace_s or not self.fails_early):
                 return
@@ -637,7 +652,7 @@ class Masters:
 
     def _unreachable(self, history: _CallAttempts) -> ConnectionFailed:
         advice = f"check that they are running ({way_to_start(self._configured)}) and that the addresses are correct"
-        if history.is_cut_off and (history.has_lost_network or not (history.timeouts or self._pool.proxy)):
+        if history.is_cut_off and (history.has_lost_contact or not (history.timeouts or self._pool.proxy)):
             advice = NETWORK_ADVICE
         text = f"cannot reach any master of cluster {self._cluster!r} ({history.results}); {advice}"
         return ConnectionFailed(text, address=self._configured[0])
