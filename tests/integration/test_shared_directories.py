@@ -11,6 +11,7 @@ import pytest
 from dfs.client import NewAttributes
 from dfs.client.namespace import core_of
 from dfs.errors import QuotaExceeded
+from dfs.mirror import pull
 from dfs.net import messages as m
 from dfs.rules.partial_names import partial_file_name
 from dfs.testing.cluster import WAIT_S, ClusterUnderTest, wait_until
@@ -162,3 +163,12 @@ def test_a_mounted_directory_outlives_its_objects(cluster, s3, bucket, tmp_path)
         s3.delete_object(Bucket=bucket, Key="in/first")
         s3.put_object(Bucket=bucket, Key="in/second", Body=b"2")
         wait_until((point / "second").exists, WAIT_S, "the new object is shown")
+
+
+def test_watching_a_mirror_does_not_change_it(admin, s3, bucket):
+    s3.put_object(Bucket=bucket, Key="in/first", Body=b"1")
+    admin.snapshots.create(f"/{bucket}", "first")
+    pull(admin, f"/{bucket}", admin, f"/{bucket}-mirror")
+    admin.watch(f"/{bucket}-mirror/in")
+    admin.snapshots.create(f"/{bucket}", "second")
+    assert not pull(admin, f"/{bucket}", admin, f"/{bucket}-mirror").saved
