@@ -15,7 +15,7 @@ from dfs.client.object_metadata import digests
 from dfs.client.object_metadata.record import Metadata, metadata_of
 from dfs.client.object_metadata.stored_tags import Tags, tags_of
 from dfs.client.objects import ABSENT, FileRange, ObjectTree
-from dfs.errors import AlreadyExists, Conflict
+from dfs.errors import AlreadyExists, Conflict, QuotaExceeded
 from dfs.http.messages import Response
 from dfs.http.pieces import PIECE_SIZE
 from dfs.net import messages as m
@@ -79,7 +79,9 @@ def store(
         return tree.put(key, b"", attributes=received().attributes(tags), version=revision), received()
     if payload.declared_size is not None and payload.declared_size <= SMALL_SIZE:
         content = payload.read(SMALL_SIZE, algorithm=algorithm)
-        return tree.put(key, content, attributes=received().attributes(tags), version=revision, lock=lock), received()
+        with _checked_if_full(context, tree, key, len(content), revision):
+            status = tree.put(key, content, attributes=received().attributes(tags), version=revision, lock=lock)
+        return status, received()
     if (size := payload.declared_size or 0) <= BODY_SIZE_MAX:  # else `pieces` refuses it
         check_put(context, tree, key, size, revision)
     writer = tree.create(key, version=revision, buffer_size=BUFFER_SIZE, lock=lock)
@@ -92,6 +94,20 @@ def store(
         writer.discard()
     assert writer.status is not None, "the commit has succeeded"
     return writer.status, received()
+
+
+@contextmanager
+def _checked_if_full(context: Context, tree: ObjectTree, key: str, size: int, revision: int) -> Iterator[None]:
+    """Check a small put first if a quota has refused the last one. Refused chunks take space until they expire."""
+    full_trees = context.account.full_trees
+    if tree.root in full_trees:
+        check_put(context, tree, key, size, revision)
+    try:
+        yield
+    except QuotaExceeded:
+        full_trees.add(tree.root)
+        raise
+    full_trees.discard(tree.root)
 
 
 def check_put(context: Context, tree: ObjectTree, key: str, size: int, revision: int) -> None:
