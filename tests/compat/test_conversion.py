@@ -85,7 +85,7 @@ def crash_and_recover(cluster_ini: Path, phase: str, calls: int, *, kills_all: b
         masters.kill([*masters.processes] if kills_all else masters.died())
         masters.start_stopped()
         with DfsClient(ClusterAccess.from_config(load_config(cluster_ini)), timeout_s=WAIT_S) as client:
-            client.stat("/after-the-checkpoint")
+            client.stat("/sizes/size-300K")
     return json.loads((place / REPORT).read_text())
 
 

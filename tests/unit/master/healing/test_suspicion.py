@@ -377,7 +377,7 @@ def test_refused_clone_never_takes_the_id_of_its_original() -> None:
     async def test() -> None:
         scene = await Machines.of()
         trio, original = scene.trio, scene.servers["c1"]
-        clone = partial(m.RegisterServer, original.server_id, "c4", "10.0.1.4:7500", "r", capacity=1)
+        clone = partial(m.RegisterServer, original.server_id, "c4", "10.0.1.4:7500", "r", capacity=1, level=LEVEL)
         restarted, clone = clone(incarnation=b"again"), partial(clone, incarnation=b"clone")
         assert "twin" not in (await trio.refused(clone())).details, "it could be the same server at a new address"
         await scene.in_use(1)
