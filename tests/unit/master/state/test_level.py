@@ -134,13 +134,13 @@ def test_level_never_decreases_and_survives_checkpoint_and_export() -> None:
     assert list(loaded.dump()) == list(state.dump())
 
 
-def test_import_flag_is_checkpointed_from_level_2() -> None:
+def test_import_flag_is_checkpointed_also_for_an_export_of_level_1() -> None:
     state = _filled()
     for level in (LEVEL_FIRST, LEVEL_IMPORTS):
         state.apply(2_000, RaiseLevel(level))
         imported, loaded = load_export(export_lines(state.dump(), cluster="c", log_index=1), "it"), MasterState()
         loaded.load(imported.dump())
-        assert loaded.parts.writers.is_imported == (level >= LEVEL_IMPORTS), "feature level 1 has no such flag"
+        assert loaded.parts.writers.is_imported
         assert not state.parts.writers.is_imported
 
 
