@@ -44,7 +44,7 @@ _TO_SURROGATES = {0x10FE00 + byte: 0xDC00 + byte for byte in range(0x80, 0x100)}
 
 
 def at_inode(inode: int, *names: str) -> str:
-    """Return the request path of an inode, or of the entry `names` below it. It requires feature level 3."""
+    """Return the request path of an inode, or of the entry `names` below it."""
     return "/".join((f"{INODE_MARK}{inode}", *names))
 
 

@@ -69,7 +69,7 @@ class ClusterClock:
         return len(self._samples) >= 2 or self._steady_s() - self._began_s > ALONE_AFTER_S
 
     def record(self, node: str | ServerId, clock_ms: int) -> None:
-        """Record a sample of another node's clock. Older versions do not report their time and send 0."""
+        """Record a sample of another node's clock. 0 means that it has not reported its time."""
         now_s = self._steady_s()
         if clock_ms > 0:
             self._samples[node] = clock_ms - now_s * 1000, now_s

@@ -18,8 +18,8 @@ _KIB: Final = 1024
 # and each byte brings the next checkpoint closer.
 INLINE_SIZE_MAX: Final = 4 * _KIB
 
-# From feature level 3 on, the limit for a whole file that a mount commits individually. Programs such as tar wait for
-# each close, and this saves them a round trip and an fsync. The leader checks it for access keys.
+# The limit for a whole file that a mount commits individually. Programs such as tar wait for each close, and this saves
+# them a round trip and an fsync. The leader checks it for access keys.
 INLINE_FILE_SIZE_MAX: Final = 32 * _KIB
 
 # The largest inline chunk that the state machine accepts. Changing it would change the replay of old logs.

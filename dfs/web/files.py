@@ -9,11 +9,12 @@ from typing import BinaryIO, Final, cast
 
 from dfs import paths
 from dfs.client import DfsClient
+from dfs.client.namespace import core_of
 from dfs.documents import Json, fields, file_json, trash_entry_json, versioning_json
 from dfs.errors import AlreadyExists, NotFound
 from dfs.http.messages import Response
 from dfs.http.pieces import PIECE_SIZE
-from dfs.net.messages import VERSIONED_PAGE_MAX
+from dfs.net.messages import VERSIONED_PAGE_MAX, CheckPut, Done
 from dfs.net.parts import FileStatus, Kind
 from dfs.web.buckets import Buckets
 from dfs.web.calls import Call, Routes
@@ -117,15 +118,24 @@ def upload(call: Call) -> Json:
     if not call.request.has_length:
         raise WebError(411, "length_required", "an upload needs a Content-Length header")
     body = cast("BinaryIO", _BodyStream(call.session, call.request.body))
+    size = int(call.request.headers.get("content-length", "0"))
     if version := call.number("version"):
-        return file_json(_replace(call.client, call.path, version, body), call.path)
+        return file_json(_replace(call.client, call.path, version, body, size), call.path)
+    _check_put(call.client, call.path, size)
     return file_json(call.client.put(body, call.path, parents=True), call.path)
 
 
-def _replace(client: DfsClient, path: str, version: int, body: BinaryIO) -> FileStatus:
+def _check_put(client: DfsClient, path: str, size: int, version: int = 0) -> None:
+    """Raise the error that the commit would raise now. The chunks of a refused upload take space until they expire."""
+    core = core_of(client)
+    core.ask(CheckPut(path, 0, size, core.replication, version=version), Done)
+
+
+def _replace(client: DfsClient, path: str, version: int, body: BinaryIO, size: int) -> FileStatus:
     """Replace a file as an object, because `put` with a version would also overwrite its other hard links."""
     with suppress(NotFound):  # the commit reports the conflict
         path = client.realpath(path)
+    _check_put(client, path, size, version)
     writer = client.objects(paths.parent(path)).create(paths.basename(path), version=version)
     try:
         while piece := body.read(PIECE_SIZE):

@@ -113,9 +113,7 @@ def best_first(copies: Sequence[MetadataCopy]) -> list[MetadataCopy]:
     """
     earliest_ms = min((copy.summary.user_changed_ms for copy in copies), default=0)
 
-    are_counted = all(
-        copy.summary.user_change_count for copy in copies
-    )  # copies from below feature level 4 have no count
+    are_counted = all(copy.summary.user_change_count for copy in copies)  # 0 in data below feature level 4
 
     def rank(copy: MetadataCopy) -> tuple[object, ...]:
         state = copy.summary

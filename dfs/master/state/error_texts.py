@@ -41,11 +41,11 @@ SUBTREE_TOO_FRAGMENTED: Final = Template(
 )
 TOO_MANY_NODES: Final = Template(
     "the file system would exceed its limit of {limit} files and directories, including the trash, which holds "
-    "{held}; delete some files, and have an administrator run `dfs expunge`"
+    "{held}; delete some files, and have an administrator run `dfs trash empty`"
 )
 TOTAL_SIZE_EXCEEDED: Final = Template(
     "the file system would exceed its limit of {limit} bytes, including replicas and the trash, which holds {held}; "
-    "delete some files, and have an administrator run `dfs expunge`"
+    "delete some files, and have an administrator run `dfs trash empty`"
 )
 
 # --- the trash ------------------------------------------------------------------------------------

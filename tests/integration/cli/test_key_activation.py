@@ -5,11 +5,10 @@ from unittest.mock import patch
 
 import pytest
 from click.testing import CliRunner
-from msgspec.structs import replace
 
 from dfs.cli.context import Cli
 from dfs.cli.group import cli
-from dfs.errors import DeadlineExceeded, NoQuorum, Unsupported
+from dfs.errors import DeadlineExceeded, NoQuorum
 from dfs.net import messages as m
 from dfs.runtime.clock import Deadline
 from tests.support.in_process.cluster import CAPACITY, MemoryCluster
@@ -68,14 +67,6 @@ def test_the_wait_names_a_silent_server_at_its_deadline(cluster):
         pytest.raises(DeadlineExceeded, match=r"next heartbeat: c1$"),
     ):
         client.keys.wait_for_servers()
-
-
-def test_the_wait_refuses_a_leader_that_counts_no_heartbeats(cluster):
-    with cluster.client() as client:
-        reply = client.keys._ask(m.GetReport(), m.GetReportReply)
-        earlier = replace(reply, loads=(replace(reply.loads[0], heartbeat_count=-1),))
-        with patch.object(type(client.keys), "_ask", return_value=earlier), pytest.raises(Unsupported):
-            client.keys.wait_for_servers()
 
 
 @pytest.mark.parametrize("failing", ["wait_for_servers", "enable"])

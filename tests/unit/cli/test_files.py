@@ -314,7 +314,7 @@ def test_trash_is_listed_restored_by_id_and_emptied(client: MemoryClient, run: R
         client.put(io.BytesIO(text), "/d/f", parents=True)
         run("rm", "/d/f")
     lines = run("trash", "ls").output.splitlines()
-    assert lines[0].split() == ["ID", "DELETED", "EXPIRES", "TYPE", "SIZE", "PATH"]
+    assert lines[0].split() == ["ID", "DELETED", "EXPIRES", "TYPE", "SIZE", "KEY", "UID", "PATH"]
     assert [line.split()[0] for line in lines[1:]] == ["1", "2"]
     assert run("trash").output == run("trash", "ls").output
     assert [entry["trash_id"] for entry in json.loads(run("trash", "ls", "--json", "/d").output)] == [1, 2]

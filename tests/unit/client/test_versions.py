@@ -306,8 +306,9 @@ def test_messages_about_space_mention_snapshots(client, home):
         put(client, f"{home}/{name}", b"x")
     client.snapshots.create(home, "s")
     client.delete(f"{home}/a")
-    for command in (["df"], ["expunge"], ["rm", "--skip-trash", f"{home}/b"]):
-        assert "except what snapshots hold" in run(client, *command).stdout
+    assert "except what snapshots hold" in run(client, "df").stdout
+    for command in (["trash", "empty"], ["rm", "--skip-trash", f"{home}/b"]):
+        assert "data that is also in a snapshot keeps its space" in run(client, *command).stdout
 
 
 def test_path_at_the_length_limit_has_versions(client, home):

@@ -85,7 +85,7 @@ class TailCalls:
         except errors.ChunkNotFound as error:
             if error.details.get("server") == id_text(server_id):
                 return ""
-            return f"{server.name} ({server.address}): a different server, or an older version, answers at that address"
+            return f"{server.name} ({server.address}): a different server answers at that address"
         except errors.DfsError as error:
             if ignores_corrupt and isinstance(error, errors.ChunkCorrupt):
                 return ""
