@@ -1,6 +1,6 @@
 """Recorded logs must produce byte-identical checkpoints in every release.
 
-tests/data/log_level_N.msgpack holds logs that end at feature level N. Each entry comes with the CRC of the checkpoint
+tests/data/log_level_N.msgpack holds logs up to feature level N. Each entry comes with the CRC of the checkpoint
 after it, as recorded by the release that introduced that level (tests/support/tools/replay_logs.py). Never regenerate
 an existing file.
 
