@@ -14,10 +14,13 @@ from collections.abc import Iterator
 from pathlib import Path
 from types import FrameType
 from typing import Any, Final
+from unittest import mock
 
 from dfs.config import load_config
 from dfs.master import daemon
 from dfs.master.conversion import Conversion
+from dfs.raft.log import RaftLog
+from dfs.raft.transport import RaftTransport
 
 PHASES: Final = {"journal": "run_once", "level": "_convert", "checkpoint": "_write_checkpoint"}  # and where each begins
 # Relative to the directory of cluster.ini
@@ -72,6 +75,9 @@ def _serve(cluster_ini: Path, name: str) -> None:
     place = cluster_ini.parent
     with (place / f"{name}.log").open("ab") as log:
         os.dup2(log.fileno(), 2)
+    # From format 3 on, the log records the archive's original addresses, at which another cluster may be running.
+    mock.patch.object(RaftTransport, "_next_address", lambda transport, peer: transport.listed[peer]).start()
+    mock.patch.object(RaftLog, "configuration", None).start()
     with contextlib.suppress(FileNotFoundError):
         _Crash(place, name).install()
     daemon.run(load_config(cluster_ini), name)
