@@ -22,8 +22,6 @@ from dfs.net.security.caller import Caller
 from dfs.net.security.handshake import NONCE_SIZE, Handshake, Role
 from dfs.net.security.keyring import DerivedKeys, FileKeyRing, KeyRing, KeySet
 from dfs.net.security.secret_file import SECRET_SIZE_MIN, Secret, SecretState
-from dfs.net.security.secret_file import make_secret as make_secret  # noqa: PLC0414 - re-exported
-from dfs.net.security.secret_file import secret_mode_for as secret_mode_for  # noqa: PLC0414 - re-exported
 from dfs.rules.ids import ID_SIZE, ChunkHandle
 from dfs.runtime.clock import SYSTEM_CLOCK
 from dfs.runtime.log import Logger
