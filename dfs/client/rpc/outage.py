@@ -1,7 +1,7 @@
-"""Tell a loss of the network from a stopped cluster, and announce it once.
+"""Tell a loss of the network from a stopped cluster, and announce either once.
 
-A refused connection proves that the network works and that no daemon is running, so waiting is unlikely to help. Any
-other failure to connect may end when the network returns. A client that has reached its cluster waits for that.
+A refused connection proves that the network works and that no daemon is running. Any other failure to connect may end
+when the network returns. A client that has reached its cluster waits in both cases, but its advice differs.
 """
 
 import threading
@@ -21,7 +21,7 @@ def is_network_failure(error: DfsError, *, has_proxy: bool) -> bool:
 
 
 class Outage:
-    """What the calls of one client share about a loss of the network. Thread-safe.
+    """What the calls of one client share about a loss of contact. Thread-safe.
 
     `on_wait(reason)` is called once for each outage, on the thread of a call that waits.
     """

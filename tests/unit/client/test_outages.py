@@ -1,4 +1,4 @@
-"""A client that has reached its cluster waits for the network, and says so once."""
+"""A client that has reached its cluster waits for the network or for a restart, and says so once."""
 
 import errno
 import os
@@ -50,6 +50,7 @@ def failure_of(cause):
 NO_ROUTE = failure_of(OSError(errno.ENETUNREACH, "unreachable"))
 REFUSED = failure_of(ConnectionRefusedError(errno.ECONNREFUSED, "refused"))
 FAILURES = {
+    "restart": REFUSED,
     "no route": NO_ROUTE,
     "interface down": failure_of(OSError(errno.ENETDOWN, "down")),
     "no address": failure_of(OSError(errno.EADDRNOTAVAIL, "no address")),
@@ -134,19 +135,21 @@ TRANSFERS = {
 
 @both_credentials
 @pytest.mark.parametrize("name", TRANSFERS)
-def test_a_write_waits_for_the_network(client, name):
+@pytest.mark.parametrize("cause", ["no route", "restart"])
+def test_a_write_outlasts_an_outage(client, name, cause):
     network = Network(client)
     for number in range(4):  # fills the reserve, so that a write begins at a chunk server
         client.put(DATA[: 40 * KIB], f"/{number}")
-    assert network.interrupt(NO_ROUTE, lambda: TRANSFERS[name](client)) == [True]
+    assert network.interrupt(FAILURES[cause], lambda: TRANSFERS[name](client)) == [True]
 
 
 @both_credentials
-def test_a_read_waits_for_the_network(client):
+@pytest.mark.parametrize("cause", ["no route", "restart"])
+def test_a_read_outlasts_an_outage(client, cause):
     network = Network(client)
     client.put(DATA, "/file")
     with client.open("/file") as file:
-        assert network.interrupt(NO_ROUTE, file.read) == [DATA]
+        assert network.interrupt(FAILURES[cause], file.read) == [DATA]
 
 
 def test_a_batch_of_small_files_waits_for_the_network_and_stays_a_batch(client, tmp_path):
@@ -185,22 +188,16 @@ def test_a_cluster_that_was_never_reached_fails_early_without_the_advice_to_star
     assert not network.notices
 
 
-def test_a_cluster_that_refuses_connections_fails_early_although_it_was_reached(client):
+@pytest.mark.parametrize("is_abandoned", [False, True])
+def test_a_stopped_cluster_fails_early_if_it_was_never_reached_or_the_wait_is_abandoned(client, is_abandoned):
     network = Network(client)
-    client.stat("/")
+    if is_abandoned:
+        client.stat("/")
+        network.masters.outage.is_abandoned = True
     network.fail(REFUSED)
     with pytest.raises(ConnectionFailed, match="dfs up"):
         client.stat("/")
     assert network.attempts < ATTEMPTS
-    assert not network.notices
-
-
-def test_a_refusal_after_an_outage_does_not_end_the_wait(client):
-    """A stopped master may be the first one that is tried when the network returns."""
-    network = Network(client)
-    client.stat("/")
-    network.masters.outage.on_wait = lambda _: network.fail(REFUSED)
-    assert network.interrupt(NO_ROUTE, lambda: client.exists("/")) == [True]
 
 
 @pytest.mark.parametrize("cause", ["no route", "dropped packets"])
