@@ -41,6 +41,7 @@ def test_features_work_together(seed: int, tmp_path: Path) -> None:
     assert {kind.split()[0] for kind in result.done} >= set(configuration.interfaces)
     assert {f"{EVENT} {event}" for event in configuration.events} <= set(result.done)
     assert ("admin await expiry" in result.done) == ("expiry" in configuration.features)
+    assert ("group snoop" in result.done) == mounts.is_permitted()
     assert ("mirror pull" in result.done) == ("mirror" in configuration.features)
     assert ("watch compare copy" in result.done) == ("watch" in configuration.features)
     assert ("admin read version" in result.done) == (seed == VERSIONED_SEED)

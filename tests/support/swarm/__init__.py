@@ -17,6 +17,7 @@ To extend the test:
   go in its `STYLES`.
 - A feature is named in `@step` and set up in run.py, which also injects each fault.
 - An administrative event is a method of that name in events.py, and a holder is a `@holder` generator in holders.py.
+- A step of the Unix users who share a mount and a gateway is a method in group.py.
 - A threshold goes in `THRESHOLDS` in patches.py, with its small values.
 - A protocol goes in protocols.py, and a fault of a round in `ROUND_FAULTS` and a method in coordination.py.
 

@@ -53,6 +53,7 @@ MOUNT_OPTIONS = {
     "noexec": 0.1,
     "cached_inodes=100": 0.25,
 }
+GROUP_MOUNT_OPTIONS = {"close=async": 0.5, "memory=1MiB": 0.8, "hard": 0.4}
 NODE_FAULTS = tuple(
     f"{action}-{target}" for action in ("kill", "pause", "restart") for target in ("leader", "follower", "server")
 )
@@ -98,6 +99,13 @@ class VersioningSetup(msgspec.Struct, frozen=True):
     has_default_retention: bool
 
 
+class GroupSetup(msgspec.Struct, frozen=True):
+    """The Unix users of group.py."""
+
+    mount_options: tuple[str, ...] = ()
+    revokes_key: bool = False  # that of the user whose quota is full
+
+
 class Round(msgspec.Struct, frozen=True):
     """A protocol that runs on two mounts with these values of `close`, and a fault of the first."""
 
@@ -130,6 +138,7 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True):
     uses_flock: bool = False  # for the counter; `flock` and `fcntl` locks do not exclude each other
     crowd_size: int = 0  # entries of `CROWD` that exist throughout
     versioning: VersioningSetup | None = None
+    group: GroupSetup | None = None  # during the faults
 
     @property
     def has_tight_quota(self) -> bool:
@@ -155,6 +164,7 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True):
         yield f"actors: {'; '.join(map(str, self.actors))}"
         yield f"features: {', '.join(self.features) or 'none'}; quota {self.quota_size}; crowd {self.crowd_size}"
         yield f"versioning: {self.versioning or 'none'}"
+        yield f"group: {self.group or 'none'}"
         yield "thresholds: " + ", ".join(f"{key.split()[-1]}={value}" for key, value in self.thresholds.items())
         yield f"faults: {', '.join(self.faults) or 'none'}"
         yield f"revocations: {', '.join(map(' and '.join, self.revocations)) or 'none'}"
@@ -237,7 +247,13 @@ def draw(seed: int, *, can_mount: bool, forces_versioning: bool = False) -> Conf
         uses_flock=not mounts or rng("flock").random() < 0.5,
         crowd_size=rng("crowd").choice((10, 300, 300)),
         versioning=_versioning(rng("versioning setup")) if VERSIONING in features else None,
+        group=_group(rng("group")) if can_mount else None,
     )
+
+
+def _group(rng: random.Random) -> GroupSetup:
+    options = tuple(option for option, share in GROUP_MOUNT_OPTIONS.items() if rng.random() < share)
+    return GroupSetup(options, revokes_key=rng.random() < 0.5)
 
 
 def _versioning(rng: random.Random) -> VersioningSetup:

@@ -167,7 +167,7 @@ def observe_recalls(module: ModuleType, name: str, argument: str) -> None:
                 if Path(path).is_relative_to(f"/{subtree}"):
                     speeds[holder] = max(speeds.get(holder, 1), module.m.RECALL_TIMEOUT_MS / 1000 / float(timeout_s))
         for delegate, pending in self._of_directories.items():
-            if delegate in speeds and (timer := getattr(pending, "awaited", pending)) is not None:  # 0.4.0 has none
+            if delegate in speeds and (timer := pending.awaited) is not None:
                 timer.waited_s += (speeds[delegate] - 1) * min(time.monotonic() - timer.checked_s, module.STEP_MAX_S)
         return run_once(self)
 

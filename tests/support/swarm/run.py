@@ -46,6 +46,7 @@ from tests.support.swarm import (
     checks,
     coordination,
     expiry,
+    group,
     history,
     mirror,
     revocations,
@@ -112,8 +113,10 @@ def run_seed(configuration: c.Configuration, directory: Path) -> tuple[list[Oper
             clients.enter_context(watch.watching(admin, configuration, directory))
             mounts, setup = _start_interfaces(clients, cluster, configuration, directory)
             with _worker(setup) as worker:
-                with puller.pulling(), erasure.running():
+                sharing = group.sharing(cluster, admin, configuration, directory)
+                with sharing as of_group, puller.pulling(), erasure.running():
                     run_log, violations = _inject_faults(cluster, configuration, mounts, directory)
+                violations += of_group
                 # With versions, deletes free no space. An actor could wait forever for a lock, and an event for it.
                 lifts_early = configuration.versioning and configuration.has_tight_quota and configuration.events
                 violations += _lift_quota(admin, configuration) if lifts_early else []
