@@ -544,13 +544,6 @@ def test_unknown_message_is_unsupported_and_the_connection_stays_open(server: Se
     assert server.service.seen == [Ping()]
 
 
-def test_level_1_unknown_type_error_becomes_unsupported() -> None:
-    said = ErrorReply("protocol", "unknown message type 0x0218; the peer may be a newer version")
-    assert isinstance(said.error(), Unsupported)
-    assert "message type 0x0218" in said.error().message
-    assert type(ErrorReply("protocol", "bad Ping header").error()) is ProtocolError
-
-
 def next_reply(sock: socket.socket) -> tuple[int, Message]:
     """Return the request id and the message of the next frame."""
     head = decode_prefix(sock.recv(PREFIX_SIZE, socket.MSG_WAITALL))

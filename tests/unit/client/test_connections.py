@@ -24,6 +24,7 @@ from dfs.net.frames import encode_frame
 from dfs.net.messages import ErrorReply, MakeDirectory, Message, Stat, StatReply, Touch, encode
 from dfs.net.parts import LocatedExtent, ServerInfo
 from dfs.net.security.auth import ClusterKey
+from dfs.rules.feature_level import LEVEL
 from dfs.rules.ids import new_chunk_handle, new_server_id
 from dfs.runtime.clock import Deadline
 
@@ -71,6 +72,7 @@ def test_unencodable_message_fails_immediately() -> None:
     """The message was never sent, so it had no effect."""
     pool = ChannelPool(KEY)
     with connected() as (channel, _):
+        channel.peer_level = LEVEL
         pool.give(CLOSED_PORT, channel)
         calls = Calls(Masters("test", (CLOSED_PORT,), pool))
         with pytest.raises(InvalidArgument, match="out of range"):

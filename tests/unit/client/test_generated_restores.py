@@ -155,6 +155,7 @@ def test_a_restore_reproduces_the_tree_or_names_each_difference(tmp_path, monkey
     monkeypatch.setattr(sweeps, "STEP_MAX", 3)
     if seed % 4 == 1:
         monkeypatch.setattr(spans, "GAPS_MAX", 2)
+    monkeypatch.setattr("dfs.master.conversion.LEVEL_PREVIOUS", LEVEL_VERSIONS)  # to write a history at that level
     with TimedCluster(tmp_path, LEVEL if seed % 5 else LEVEL_VERSIONS) as cluster, cluster.client() as client:
         history = History(cluster, client, seed)
         history.advance(8)

@@ -22,6 +22,7 @@ from dfs.errors import (
 )
 from dfs.net.messages import OUTSTANDING_CALLS_MAX, Done, ErrorReply, MakeDirectory, Message, Mutation, Stat
 from dfs.net.parts import CallId
+from dfs.rules.feature_level import LEVEL
 from dfs.rules.ids import new_session_id
 from dfs.runtime.clock import Deadline
 
@@ -58,9 +59,15 @@ def test_only_non_retryable_errors_are_final(monkeypatch: pytest.MonkeyPatch, cl
     assert final is (answer if is_final else None)
 
 
+def mock_pool() -> MagicMock:
+    pool = MagicMock(ChannelPool, link=Link(), proxy="")
+    pool.take.return_value.peer_level = LEVEL
+    return pool
+
+
 def test_connection_to_a_removed_master_is_not_pooled_for_another_one(monkeypatch: pytest.MonkeyPatch) -> None:
     """Another thread has learned of the removal while a request to that master was in flight."""
-    pool, channel, deadline = MagicMock(ChannelPool, link=Link(), proxy=""), MagicMock(), Deadline.after(60)
+    pool, channel, deadline = mock_pool(), MagicMock(peer_level=LEVEL), Deadline.after(60)
     masters = Masters("test", ("a:1", "b:1"), pool)
     replies = iter([ErrorReply.of(NotLeader("removed")), Done()])
     monkeypatch.setattr(masters, "_ask_leader", lambda *_: _InFlight("removed:1", channel, 1, deadline, deadline))
@@ -80,7 +87,7 @@ def test_connection_to_a_removed_master_is_not_pooled_for_another_one(monkeypatc
     ],
 )
 def test_an_attempt_that_the_deadline_cuts_short_keeps_the_known_cause(monkeypatch, request_, reply, error, last):
-    masters, replies = Masters("test", ("a:1",), MagicMock(ChannelPool, link=Link(), proxy="")), [last, reply]
+    masters, replies = Masters("test", ("a:1",), mock_pool()), [last, reply]
     masters._pool.lent.return_value.__exit__.return_value = False
 
     def exchange(*_):

@@ -242,7 +242,8 @@ def test_an_unchanged_directory_that_arrived_with_its_parent_is_not_exact(cluste
     assert "/v/site/d" in restore(client, at_ms, "/v/site/d")
 
 
-def test_a_history_of_level_6_is_complete_only_from_the_upgrade(tmp_path):
+def test_a_history_of_level_6_is_complete_only_from_the_upgrade(tmp_path, monkeypatch):
+    monkeypatch.setattr("dfs.master.conversion.LEVEL_PREVIOUS", LEVEL_VERSIONS)  # to write a history at that level
     with TimedCluster(tmp_path, LEVEL_VERSIONS) as cluster, cluster.client() as client:
         client.make_directory("/v/empty", parents=True)
         enable(client)
