@@ -581,7 +581,7 @@ async def _on_each(
 
 def _require_copies(servers: Sequence[Server], needed: int, errors: Sequence[str]) -> None:
     if len(servers) < needed:
-        why = "; ".join(errors[:ERRORS_SHOWN_MAX]) or "the others are down, draining or run an older version"
+        why = "; ".join(errors[:ERRORS_SHOWN_MAX]) or "the others are down or draining"
         raise NotEnoughServers(
             f"a metadata backup needs {needed} chunk servers, but {len(servers)} can store it: {why}"
         )

@@ -496,7 +496,7 @@ class ChunkLocator:
             held = "The trash holds no data, but deleted files use space until an administrator frees it"
         else:
             return ""
-        return f". {held} with `dfs expunge`"
+        return f". {held} with `dfs trash empty`"
 
     def _versions_hint(self) -> str:
         parts = self._state.parts

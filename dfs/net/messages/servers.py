@@ -295,7 +295,7 @@ class Pong(Message, frozen=True, array_like=True):
     node: str
     role: str  # master, chunk
     version: str
-    now_ms: int = 0  # the daemon's wall-clock time; 0 from older daemons
+    now_ms: int = 0  # the daemon's wall-clock time
     padding: bytes = b""  # from a chunk server: the padding of the Ping, at most PING_PADDING_MAX bytes
 
 

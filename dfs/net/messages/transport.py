@@ -29,7 +29,7 @@ class TransportStatus(Message, frozen=True, array_like=True):
     plaintext_peers: tuple[str, ...]
     key_secrets: tuple[int, ...] = ()  # the numbers of the secrets that are valid only for access keys
     secrets_age_s: float = 0.0  # the time since the node's secrets changed, at least
-    known_level: int = -1  # the cluster's feature level as this node knows it; 0 if it does not, -1 from older nodes
+    known_level: int = -1  # unused
 
 
 @message(0x0762)
