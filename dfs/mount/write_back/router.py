@@ -305,6 +305,8 @@ class Router(Interceptor):
             return self._ask(message, reply, deadline, is_patient=is_patient)
         if isinstance(message, m.Stat | m.ListDirectory) and (found := self._locally(_read, message, deadline)):
             return expect(found, reply)
+        if isinstance(message, m.ListQuotas) and (quotas := self._unaffected_quotas(message, deadline)):
+            return expect(quotas, reply)
         self._flush_for(message, deadline)
         if type(message) in _READS and (delegate := self.sender.delegate) is not None:
             message = replace(message, under=delegate.note.id)
@@ -314,6 +316,19 @@ class Router(Interceptor):
             return answer
         self.sender.flush(deadline, end)
         return self._ask(message, reply, deadline, is_patient=is_patient)
+
+    def _unaffected_quotas(self, message: m.ListQuotas, deadline: Deadline) -> m.ListQuotasReply | None:
+        """Return the quotas of an inode, unless a queued change counts towards one.
+
+        A flush for each check of one user's full quota would break up the batches of all others.
+        """
+        inode, name = split_request_path(message.path)
+        delegate, unsent = self.sender.delegate, self.unsent_paths()
+        if delegate is None or not message.is_effective or not inode or name or inode in self.sender.queue.ends:
+            return None
+        found = self._ask(replace(message, under=delegate.note.id), m.ListQuotasReply, deadline, is_patient=True)
+        is_affected = any(paths.is_below(path, quota.path) for quota in found.entries for path in unsent)
+        return None if is_affected else found
 
     def _flush_for(self, message: m.Message, deadline: Deadline) -> None:
         """Send the changes on which the reply to a request depends."""
