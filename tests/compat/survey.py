@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from dfs.paths import to_local
+from dfs.rules.upload_names import UPLOADS
 from dfs.testing.cluster import wait_until
 from tests.compat.clusters import wait_settled
 from tests.compat.commands import Commands
@@ -61,8 +62,18 @@ def _modes(dfs: Commands) -> dict[str, str]:
     return {entry["name"]: entry["mode"] for entry in _status(dfs)["chunk_servers"]}
 
 
+def _download(dfs: Commands, root: str, copy: Path) -> None:
+    """Copy a tree, including the parts of unfinished S3 uploads, which `get -r` omits."""
+    dfs.do("get", "-r", root, copy)
+    for entry in dfs.json("find", root):
+        if entry["type"] == "file" and f"/{UPLOADS}/" in entry["path"]:
+            part = copy / entry["path"].removeprefix(root).lstrip("/")
+            part.parent.mkdir(parents=True, exist_ok=True)
+            part.write_bytes(dfs.do("cat", entry["path"]))
+
+
 def _files(dfs: Commands, listed: dict[str, int], copy: Path) -> dict[str, Any]:
-    dfs.do("get", "-r", "/", copy)
+    _download(dfs, "/", copy)
     exact: dict[str, Any] = {}
     paths = sorted(listed)
     for page in _pages(paths):
@@ -132,7 +143,7 @@ def _snapshots(dfs: Commands, scratch: Path) -> dict[str, Any]:
 
 def tree(dfs: Commands, root: str, copy: Path) -> dict[str, Any]:
     """Return the content hashes and attributes of a tree, by relative path."""
-    dfs.do("get", "-r", root, copy)
+    _download(dfs, root, copy)
     files = (path for path in sorted(copy.rglob("*")) if path.is_file())
     attributes = _attributes(dfs, dfs.json("find", root))
     return {

@@ -103,7 +103,9 @@ class Upgrade:
 
 
 @contextlib.contextmanager
-def cluster_of(tree: Path, place: Path, network: Namespaces | None = None) -> Iterator[Upgrade]:
+def cluster_of(
+    tree: Path, place: Path, network: Namespaces | None = None, *, must_be_healthy: bool = True
+) -> Iterator[Upgrade]:
     """Run a cluster from the source in `tree`. With a `network`, each node has its own namespace."""
     cluster_ini = place / "cluster.ini"
     cluster_ini.write_text(CLUSTER_INI.read_text())
@@ -118,7 +120,7 @@ def cluster_of(tree: Path, place: Path, network: Namespaces | None = None) -> It
     launchers = {
         name: release(tree, network.launcher(name) if network is not None else ()) for name in (*MASTERS, *SERVERS)
     }
-    with running(cluster_ini, launchers) as daemons:
+    with running(cluster_ini, launchers, must_be_healthy=must_be_healthy) as daemons:
         upgrade = Upgrade(daemons, launchers, place)
         try:
             yield upgrade
@@ -253,8 +255,12 @@ def test_servers_of_older_releases_are_refused(
     level: int, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     older = source_of(last_release_at(level), tmp_path_factory)
-    with cluster_of(older, tmp_path) as cluster, Commands(cluster.daemons.config.source, older) as old_dfs:
+    with (
+        cluster_of(older, tmp_path, must_be_healthy=False) as cluster,  # this release cannot ask the first one
+        Commands(cluster.daemons.config.source, older) as old_dfs,
+    ):
         daemons = cluster.daemons
+        wait_until(lambda: old_dfs.run("status").returncode == 0, WAIT_S, "the old cluster is healthy")
         old_dfs.do("put", "-", "/file", stdin=bytes(100_000))
         for name in ("m1", "m2", *SERVERS[1:]):
             cluster.start_as(name, ROOT)

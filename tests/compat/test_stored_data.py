@@ -214,7 +214,7 @@ def test_archived_export_is_imported_completely(archive: Path) -> None:
     state = load_export(lines, archive.name)
     again = [*export_lines(state.dump(), cluster="fixture", log_index=1)]
     assert len(lines) > 100
-    added = () if "level" in json.loads(lines[0]) else ("writer", "progress")  # an import raises level 1
+    added = () if "level" in json.loads(lines[0]) else ("writer", "clock")  # an import raises level 1
     for old, new in zip(records(lines), [it for it in records(again) if it["type"] not in added], strict=True):
         if new["type"] == "progress":  # an import skips the counters ahead
             assert new.pop("next_unlinked_id") > old.pop("next_unlinked_id")
