@@ -1,8 +1,7 @@
 """Pings and probes, with which the leader and clients test the network path to a node, and the results of checks.
 
 A probe is a plain ping followed by a padded one, whose padding the chunk server returns. If only the padded ping times
-out, the path drops large packets in one direction or both, typically because of an MTU mismatch. A server of an older
-release ignores the padding, so only the path towards it is tested.
+out, the path drops large packets in one direction or both, typically because of an MTU mismatch.
 """
 
 import enum

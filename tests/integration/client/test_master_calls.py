@@ -136,7 +136,7 @@ def test_full_quota_refuses_before_the_upload_but_allows_a_same_size_replacement
         requests.clear()
         with pytest.raises(QuotaExceeded):
             client.put(tmp_path / "large", "/d/another")
-        assert requests == ["Stat", "ListQuotas", "ListVersioning"]  # the last is for the text of the error
+        assert requests == ["Stat", "ListQuotas", "ListVersioning", "CheckPut"]  # the last two for the error's text
         assert client.exists("/d/large")
         client.put(tmp_path / "large", "/d/large", overwrite=True)
         assert requests[-2:] == ["Allocate", "CommitFile"]

@@ -305,19 +305,14 @@ def test_fence_during_a_push_prevents_the_acknowledgement(chain: Chain, position
 
 
 @downstream
-@pytest.mark.parametrize(
-    ("fault", "is_tried_again"), [(answering(m.unknown(0x041C)), False), (disconnect, True)], ids=["old", "disconnects"]
-)
-def test_batch_carries_the_data_of_a_failed_push(
-    chain: Chain, position: int, fault: Fault, is_tried_again: bool
-) -> None:
-    chain.faults[position] = fault
+def test_batch_carries_the_data_of_a_failed_push(chain: Chain, position: int) -> None:
+    chain.faults[position] = disconnect
     assert chain.append(LARGE) == (0,)
     chain.assert_stored(LARGE)
     chain.faults.clear()
     assert chain.append(OTHER, first=2) == (SIZE,)
-    assert chain.push_count(MIDDLE) == 1 + is_tried_again
-    assert chain.batch_sizes() == [SIZE, 0 if is_tried_again else SIZE]
+    assert chain.push_count(MIDDLE) == 2
+    assert chain.batch_sizes() == [SIZE, 0]
     chain.assert_stored(LARGE + OTHER)
 
 
