@@ -23,7 +23,7 @@ from dfs.rules.inheritance import Inheritance, replaced_mode
 PLAIN_MAX: Final = 65_536  # interned combinations; exceeding this costs only memory
 INHERITED_MAX: Final = 1_024  # shared results of inheritance, of up to 32 KiB each
 PERMISSIONS: Final = 0o7777  # the mode bits that chmod can change
-FILE_MODE: Final = stat.S_IFREG | 0o644  # the default, and the mode of all files created at feature level 1
+FILE_MODE: Final = stat.S_IFREG | 0o644  # the default
 DIRECTORY_MODE: Final = stat.S_IFDIR | 0o755
 UMASK: Final = 0o022  # turns the modes that programs request, 0666 and 0777, into these defaults
 LINK_MODE: Final = stat.S_IFLNK | 0o777

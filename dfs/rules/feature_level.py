@@ -4,93 +4,21 @@ Every change that other nodes, or an older release on the same disk, must unders
 state stores the cluster's level, which is raised only when all nodes support the new one. Until then, nothing newer is
 proposed or written to disk, so any node can be rolled back. Afterwards an older release refuses to start.
 
-Levels 1 to 7 are released and frozen: any change to the results of their commands, or to how their state is stored,
-needs a new level. Each constant below is the level that introduces a feature.
+A cluster serves requests only at `LEVEL_PREVIOUS` or `LEVEL`; the masters convert a lower one first. Released levels
+are frozen: any change to the results of their commands, or to how their state is stored, needs the new level.
 
-Level 8 is not released yet. Each feature that needs it gets its own constant with that value, and an entry in
-docs/reference/releases.md. After a level is released, the first change that needs another one raises `LEVEL`, and adds
-the level to releases.md and to the heading and upgrade notes in CHANGELOG.md.
+`LEVEL` is not released yet. Each feature that needs it gets its own constant with that value. After its release:
 
-Before you reword an error that a mutation can raise at level 1, give it a template, and keep its old text in
-dfs/master/state/old_formats/level1_errors.py.
+1. Raise `LEVEL` and `LEVEL_PREVIOUS`, and update docs/reference/releases.md.
+2. Move the constants that the state machine uses to dfs/master/state/levels.py.
+3. Delete the other constants, their gates, and their `since` in the declarations of commands.
 """
 
 from typing import Final
 
-LEVEL_FIRST: Final = 1  # assumed for a node that reports no level
 LEVEL: Final = 8  # the highest level that this release supports
-LEVEL_PREVIOUS: Final = 7  # the level of the last release, which is the lowest at which a cluster serves requests
-LEVEL_WRITERS: Final = 2  # chunk handles identify their writer, so that an abandoned upload can be collected
-LEVEL_NAMES: Final = 2  # a directory cannot be moved, copied or restored so that a path below it exceeds the limits
-LEVEL_IMPORTS: Final = 2  # the state records whether it was created by an import
-LEVEL_INLINE: Final = 2  # the state can hold the data of small chunks (dfs.master.state.content.inline)
-LEVEL_BOUND_HELLO: Final = 2  # the old handshake is rejected (dfs.net.security.handshake)
-LEVEL_HOLES: Final = 2  # sparse files
-LEVEL_ATTRIBUTES: Final = 2  # modes, owners, microsecond times, symbolic links and extended attributes
-LEVEL_TRANSACTIONS: Final = 2  # multi-file transactions (`CommitTogether`)
-LEVEL_EMPTY_TARGETS: Final = 2  # a directory can be renamed onto an empty directory
-LEVEL_LOCKS: Final = 2  # file locks (dfs.master.state.clients.locks)
-LEVEL_BACKUPS: Final = 3  # metadata backups on chunk servers, and pins for backups and exports
-LEVEL_COMPACTION: Final = 3  # the leader compacts chunks and extent lists (dfs.master.compaction)
-LEVEL_INODES: Final = 3  # the inode index, hard links, the unlinked list, nanoseconds and names of any bytes
-LEVEL_KEYS: Final = 3  # access keys (dfs.master.state.clients.keys)
-LEVEL_TLS: Final = 3  # all nodes support TLS and numbered cluster secrets
-LEVEL_EXTENT_PAGES: Final = 3  # long extent lists are stored in shared pages and located by byte range
-LEVEL_KEPT_RANGES: Final = 3  # one `WriteRange` can write several ranges
-LEVEL_SCHEDULES: Final = 3  # snapshot schedules (dfs.master.state.cluster.schedules)
-LEVEL_STATISTICS: Final = 3  # the leader answers `GetStatistics`
-LEVEL_TREE_STEPS: Final = 3  # `cp -r` and `setrep -R` of large trees (dfs.master.state.handlers.tree_steps)
-LEVEL_MEMBERS: Final = 3  # masters are added, removed and moved through the log (dfs.raft.configuration)
-LEVEL_HISTORY: Final = 3  # history marks, which reveal masters that went back in time (dfs.master.deletion.rollback)
-LEVEL_OBJECTS: Final = 3  # object trees, and extended attributes that end with the content (dfs.net.messages.objects)
-LEVEL_DELEGATIONS: Final = 3  # lock delegations and fencing tokens (dfs.master.state.handlers.delegations)
-LEVEL_BATCHES: Final = 3  # a mount commits several closed files with one `CommitFiles`
-LEVEL_LOCK_RETENTION: Final = 4  # an expired lock is kept until another client wants it
-LEVEL_LOCK_QUEUES: Final = 4  # lock waiters are served in order
-LEVEL_KEY_LIMITS: Final = 4  # a key's excess trash expires early; its replication and share of tables are limited
-LEVEL_EFFECTS: Final = 4  # rights are judged by a request's effect, uploads have owners, and `CheckPut` exists
-LEVEL_INHERITANCE: Final = 4  # new entries inherit the group and default ACL of their directory (dfs.rules.inheritance)
-LEVEL_REMOVED_QUOTAS: Final = 4  # the quota of a removed directory can return (dfs.master.state.tree.quotas)
-LEVEL_EMPTIED_DIRECTORIES: Final = 4  # deleting an object never makes its directory a key
-LEVEL_FAILURE_DETAILS: Final = 4  # the failure of one file in a batch names the directory of the exceeded quota
-LEVEL_INTERVALS: Final = 4  # snapshot schedules with an interval in minutes
-LEVEL_WHITEOUTS: Final = 4  # a rename can leave a whiteout
-LEVEL_EARLY_TIMES: Final = 4  # times before 1970
-LEVEL_ID_SKIPS: Final = 4  # a master that starts to lead skips the identifiers that a lost state may have issued
-LEVEL_STATE_CHECKSUMS: Final = 4  # the masters compare checksums of their states
-LEVEL_KEPT_COPIES: Final = 4  # several backups are kept, and so is a newer copy that a restore has passed over
-LEVEL_CLOCK_RESET: Final = 4  # a cluster time in the future can be reset
-LEVEL_DISKS: Final = 4  # one disk can be drained, and stray replicas can be deleted (dfs.master.admin.disks)
-LEVEL_BUCKET_SETTINGS: Final = 4  # a snapshot restore keeps the current S3 settings of a directory
-LEVEL_EXPIRY: Final = 4  # `ExpireObjects`; a directory records when it was moved, and an undelete sets the ctime
-LEVEL_OBJECT_LINKS: Final = 4  # a conditional put of an object leaves its other hard links unchanged
-LEVEL_WRITE_BACK: Final = 4  # directory delegations (dfs.master.state.clients.delegates)
-LEVEL_MIRRORS: Final = 4  # a directory receives the snapshots of another cluster (dfs.net.messages.mirrors)
-LEVEL_ERASURE: Final = 4  # erasure policies and groups (docs/internals/erasure.md)
-LEVEL_SUMMARIES: Final = 4  # a master that supports this level answers `SummarizeState`, whatever the cluster's level
-LEVEL_WORKING_SETS: Final = 5  # narrowed delegations, and conflicts per change (dfs.master.state.clients.working_sets)
-LEVEL_CODED_COPIES: Final = 5  # the compactor's copy of coded data joins an erasure group before any file uses it
-LEVEL_EMPTY_STARTS: Final = 5  # an administrator can accept that the masters started empty beside existing data
-LEVEL_ENABLED_KEYS: Final = 5  # a disabled key can be enabled with its old secret
-LEVEL_PULL_NOTES: Final = 5  # a pull records the source's position and what it lacks, and keeps what the source lost
-LEVEL_ANY_SNAPSHOT: Final = 5  # neither long paths nor large sparse files in a directory prevent its snapshot
-LEVEL_YIELDING_TRASH: Final = 5  # on a full cluster, the trash of an access key expires to make room for its writes
-LEVEL_EDITS: Final = 5  # the masters record recent changes of files, and merge a delayed truncation with them
-LEVEL_LATER_VERSIONS: Final = 5  # a change of a file can accept any later revision than the one it names
-LEVEL_MACHINES: Final = 6  # the state records the machine and disks of each chunk server, and derives failure domains
-LEVEL_RETAINED_REPLICAS: Final = 6  # `setrep` raises the factor of files in snapshots, the trash and the unlinked list
-LEVEL_PRESERVING_COPIES: Final = 6  # `cp -a` keeps times, attributes and hard links (dfs.master.state.tree.copies)
-LEVEL_VERSIONS: Final = 6  # file versions, their locks and the govern right (docs/internals/versions.md)
-LEVEL_SWEEP_TURNS: Final = 7  # the sweeps of versioned directories take turns (dfs.master.state.versions.sweeps)
-LEVEL_FILE_SIZES: Final = 7  # the size limit applies to each file, so sparse files cannot use it up for others
-LEVEL_TIMELINES: Final = 7  # a history records its gaps, directories and links (dfs.master.state.versions.timeline)
-LEVEL_VERSIONED_LINKS: Final = 7  # a versioned file can get hard links, and each name has its own stamp
-LEVEL_DRAFTS: Final = 7  # the commits of a file that a program is still writing are one version
-LEVEL_CONSENT: Final = 7  # a versioned directory records how long access keys may lock in compliance mode
-LEVEL_YIELDING_TAILS: Final = 7  # a tail is sealed when a command needs the quota that it reserves
-LEVEL_CREATED: Final = 7  # the state records the feature level at which the cluster was created
-LEVEL_YIELDING_DELETES: Final = 7  # what the cluster secret deletes can give way to the writes of an access key
-LEVEL_HIDDEN_UPLOADS: Final = 7  # an unfinished upload (dfs.rules.partial_names) does not block a bucket's deletion
+LEVEL_PREVIOUS: Final = 7  # that of the last release
+
 LEVEL_SET_ID_BITS: Final = 8  # a change of a file's owner or content clears its set-user-ID and set-group-ID bits
 LEVEL_PRIVATE_COPIES: Final = 8  # a copy within the cluster is never more readable than its source
 LEVEL_SAFE_RESTORES: Final = 8  # a restore keeps what it replaces, and makes nothing more readable than it was

@@ -32,7 +32,6 @@ from dfs.client.object_metadata import portable, stored_tags
 from dfs.config import load_config
 from dfs.master.admin.export import read_export
 from dfs.master.state import commands
-from dfs.master.state.levels import LEVEL_SWEEP_TURNS
 from dfs.master.state.versions import rule, sweeps
 from dfs.mirror import promote, pull
 from dfs.mount.options import MountOptions
@@ -345,7 +344,7 @@ def _is_indexed(place: Path) -> bool:
 def check_journal_has_level6_commands(cluster_ini: Path) -> None:
     logged = logged_commands(cluster_ini)
     level = max(command.level for command in logged if type(command) is commands.RaiseLevel)
-    sweep_step = commands.ExpireTrash if level < LEVEL_SWEEP_TURNS else commands.ContinueSweep
+    sweep_step = commands.ExpireTrash if level < 7 else commands.ContinueSweep
     kinds = {commands.PutHardware, commands.ExpireVersions, sweep_step, m.RaiseRetainedStep}
     assert kinds <= set(map(type, logged))
     for kind, fields in {

@@ -32,11 +32,11 @@ from dfs.master.state.tree.trash import TrashRow
 from dfs.master.state.tree.unlinked import UnlinkedRow
 from dfs.paths import SNAPSHOTS, join
 from dfs.rules.checksum import crc32c
-from dfs.rules.feature_level import LEVEL_FIRST
 from dfs.rules.ids import ChunkHandle
 
 FORMAT = "dfs-export"
 FORMAT_VERSION = 1
+_UNSTATED_LEVEL = 1  # the feature level of an export whose header names none
 LINE_SIZE_MAX = 64 * 1024 * 1024  # bytes; a file of 262,144 extents takes about 25 MiB
 _ROWS_MAX = 5000  # rows per checkpoint piece
 _OTHER_FORMS = {  # by the first bytes of the file
@@ -132,7 +132,7 @@ def _records(
         "version": FORMAT_VERSION,
         "cluster": cluster,
         "log_index": log_index,
-        **({"level": start.version} if start.version > LEVEL_FIRST else {}),
+        **({"level": start.version} if start.version > _UNSTATED_LEVEL else {}),
         **{name: getattr(start, name) for name in rows.Start.__struct_fields__ if name != "version"},
     }
     trees = _Trees()
@@ -250,7 +250,7 @@ class _Importer:
         self._table: type[Any] = rows.Nodes
         self._rows: list[msgspec.Struct] = []
         self._size = self._row_count = 0
-        self._node_piece = node_piece(LEVEL_FIRST)
+        self._node_piece = node_piece(_UNSTATED_LEVEL)
 
     def run(self, lines: Iterable[bytes]) -> Iterator[bytes]:
         number = crc = 0
@@ -364,7 +364,7 @@ def _start(record: dict[str, Any]) -> rows.Start:
     if record["version"] != FORMAT_VERSION:
         raise ValueError(f"unsupported export format version {record['version']}, expected {FORMAT_VERSION}")
     names = [field.name for field in msgspec.structs.fields(rows.Start) if field.required or field.name in record]
-    level = record.get("level", LEVEL_FIRST)
+    level = record.get("level", _UNSTATED_LEVEL)
     return rows.Start(**{name: level if name == "version" else record[name] for name in names})
 
 

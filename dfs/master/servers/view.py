@@ -19,7 +19,7 @@ from dfs.master.servers.unclaimed import Unclaimed
 from dfs.master.state.views import RegisteredServer
 from dfs.net.messages import LINK_SAMPLES_MAX, Heartbeat
 from dfs.net.parts import ClientTraffic, DiskReport, ScrubStatus
-from dfs.rules.feature_level import LEVEL_FIRST
+from dfs.rules.feature_level import LEVEL_PREVIOUS
 from dfs.rules.ids import ChunkHandle, ServerId
 from dfs.rules.protection import Layout
 
@@ -138,7 +138,7 @@ class ServerView:
     codec_error: str = ""
     scrub: ScrubStatus = NOT_SCRUBBED
     traffic: ClientTraffic | None = None  # what the totals already include; None until the first heartbeat sets it
-    level: int = LEVEL_FIRST  # the newest feature level that the server supports
+    level: int = LEVEL_PREVIOUS  # the newest feature level that the server supports
     probes: ProbeHistory = field(default_factory=ProbeHistory)
     boot_id: str = ""
     has_masked_boot_id: bool = False
@@ -218,7 +218,7 @@ class ClusterView:
         address: str,
         capacity: int,
         now_s: float,
-        level: int = LEVEL_FIRST,
+        level: int = LEVEL_PREVIOUS,
         boot_id: str = "",
     ) -> ServerView:
         """Register a server or a new incarnation of it, and mark any other server at its address as replaced."""

@@ -9,7 +9,7 @@ from dfs.master.raft_state import MasterState
 from dfs.master.state.content.extents import HOLE
 from dfs.master.state.handlers.relocation import ChunkRange, RelocatedExtents, RelocateExtents, SurveyedHolder
 from dfs.master.state.handlers.schedule_commands import RunSchedule, due_schedules
-from dfs.master.state.levels import LEVEL_ENABLED_KEYS, LEVEL_PRESERVING_COPIES, LEVEL_RETAINED_REPLICAS
+from dfs.master.state.levels import LEVEL_ENABLED_KEYS
 from dfs.master.state.queries.listings import stat_path
 from dfs.net import messages as m
 from dfs.net import parts
@@ -137,11 +137,11 @@ class FeatureChooser:
         if snapshots and rng.random() < 0.3:
             source = rng.choice(snapshots)
         inode, after = rng.choice(self.base.expected), rng.choice(NAMES) if rng.random() < 0.15 else ""
-        if self.state.level >= LEVEL_RETAINED_REPLICAS and rng.random() < 0.4:
+        if self.state.level >= 6 and rng.random() < 0.4:
             path = rng.choice(["/", "/", source, rng.choice(list(self._files()) or ["/"])])
             return lambda call: m.RaiseRetainedStep(call, path, rng.choice([goal, 3]))
         if self.base.flag():
-            preserve = self.state.level >= LEVEL_PRESERVING_COPIES and self.base.flag()
+            preserve = self.state.level >= 6 and self.base.flag()
             return lambda call: m.CopyStep(call, source, target, inode, after, preserve)
         return lambda call: m.SetReplicationStep(call, source, goal, inode, after)
 

@@ -24,7 +24,7 @@ from dfs.master.state.commands import (
     SetServerMode,
     TrimReplicas,
 )
-from dfs.master.state.levels import LEVEL_ATTRIBUTES, LEVEL_FIRST, LEVEL_HOLES, LEVEL_PRESERVING_COPIES
+from dfs.master.state.levels import LEVEL_ATTRIBUTES, LEVEL_FIRST, LEVEL_HOLES
 from dfs.master.state.operations.request_paths import followed
 from dfs.master.state.queries.files import extent_window
 from dfs.master.state.queries.listings import list_directory, stat_path
@@ -107,7 +107,7 @@ class Chooser:
             lambda call: m.Rename(call, path, target, y),
             lambda call: m.Rename(call, path, target, y),
             lambda call: m.Copy(call, path, target, x, y),
-            lambda call: m.Copy(call, path, target, x, y, self.model.level >= LEVEL_PRESERVING_COPIES),
+            lambda call: m.Copy(call, path, target, x, y, self.model.level >= 6),
             lambda call: m.Touch(call, fresh, self.rng.choice([0, 5, 5, -7]), x),
         ]
         return self.rng.choice(makers)

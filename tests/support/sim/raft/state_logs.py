@@ -7,7 +7,7 @@ from random import Random
 
 from dfs.master.raft_state import MasterState
 from dfs.master.state import commands
-from dfs.master.state.levels import LEVEL_DELEGATIONS, LEVEL_LOCK_RETENTION, LEVEL_LOCKS
+from dfs.master.state.levels import LEVEL_LOCK_RETENTION, LEVEL_LOCKS
 from dfs.net import messages as m
 from dfs.net import parts
 from dfs.net.security.caller import NODE
@@ -83,7 +83,7 @@ def _lock_command(rng: Random, state: MasterState, inodes: list[int]) -> Callabl
         lambda call: m.KeepLocks(call, holder),
         commands.ExpireLocks(1_000, 700, rng.choice([1, 9])),
     ]
-    if state.level >= LEVEL_DELEGATIONS:
+    if state.level >= 3:
         delegation = m.Delegation(inode, False, 1)
         makers += [
             lambda call: m.AcquireDelegation(call, holder, delegation, True),

@@ -27,7 +27,6 @@ from dfs.master.state.content import extents
 from dfs.master.state.handlers import content_commands, tree_steps
 from dfs.master.state.handlers.relocation import RelocateExtents
 from dfs.master.state.handlers.schedule_commands import RunSchedule
-from dfs.master.state.levels import LEVEL_CLOCK_RESET
 from dfs.master.state.parts import SIZE_TOTAL_MAX
 from dfs.master.state.queries.listings import stat_path
 from dfs.master.state.tree import sharing, tails
@@ -270,7 +269,7 @@ class Mixture:
         chooser, first = self.chooser, self.first
         what, session, passed_ms, extra = chooser.mixed()
         self.now_ms += passed_ms
-        if first.level >= LEVEL_CLOCK_RESET and self.rng.random() < 0.02:
+        if first.level >= 4 and self.rng.random() < 0.02:
             self.reset_time()
         if isinstance(what, m.Message):
             command, caller = what, NODE
