@@ -36,13 +36,13 @@ RANGES = {
     0x02: "Client to master: mutations",
     0x03: "Chunk server to leader",
     0x04: "To a chunk server",
-    0x07: "Added at feature level 3",
+    0x07: "Backups, compaction, trees, keys, objects and delegations",
     0x08: "In the replicated log only; rejected at every port",
-    0x0A: "Added at feature level 4",
-    0x0B: "Added at feature level 4: gateways and access keys",
-    0x0C: "Added at feature level 4: snapshot diffs and mirrors",
-    0x0D: "Added at feature level 4: erasure coding",
-    0x0E: "Added at feature level 6: file versions",
+    0x0A: "Recovery, disks and time",
+    0x0B: "Gateways",
+    0x0C: "Snapshot diffs and mirrors",
+    0x0D: "Erasure coding",
+    0x0E: "File versions",
 }
 
 
