@@ -77,7 +77,7 @@ class Home:
         self.fill(self.open(name, os.O_WRONLY | os.O_TRUNC), size)
 
     def overfill(self, size=ROOM + 1, flags=os.O_WRONLY):
-        """Copy files until the mount refuses to create them."""
+        """Copy three files, which are refused at `close`, at `write` and at `open`."""
         for number in range(3):
             with pytest.raises(errors.QuotaExceeded):
                 self.copy(f"refused{number}", size, flags)
@@ -105,6 +105,20 @@ def test_a_copy_into_a_full_quota_is_refused_with_one_read_per_file(mount, other
     home.limit(10 * ROOM)
     mount.ask(k.GetXattr(STORED, 128))
     assert home.stored("refused0") == b"n" * (ROOM + 1)
+
+
+@pytest.mark.parametrize("mount", [True], ids=["async"], indirect=True)
+def test_a_check_sends_deferred_changes_only_if_they_count_towards_the_quota(mount, other):
+    full, healthy = Home(mount, other, room=10), Home(mount, other, room=100 * ROOM)
+    full.overfill()
+    for number in range(20):
+        healthy.copy(f"source{number}", 10)
+    queued_count = len(queue := mount.client.write_back.sender.queue)
+    with pytest.raises(errors.QuotaExceeded):
+        full.create("photo")
+    assert len(queue) == queued_count > 0
+    mount.ask(k.StatFs(), healthy.node)
+    assert not queue
 
 
 def test_a_full_quota_of_entries_refuses_files_without_a_mutation(mount, other):

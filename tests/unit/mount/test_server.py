@@ -18,13 +18,13 @@ from typing import Any
 
 import pytest
 
-from dfs.errors import NotEnoughServers, NotFound
+from dfs.errors import NotEnoughServers, NotFound, QuotaExceeded
 from dfs.mount.device import ABORT
 from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.threads import THREADS_MAX
 from dfs.mount.interrupts import is_exiting
 from dfs.mount.remote.outages import OutageWaits
-from dfs.mount.server import Server
+from dfs.mount.server import PAUSED_THREADS_MAX, Server
 from dfs.testing.cluster import wait_until
 
 LOOKUP, OPEN, FORGET, UNLINK, RELEASE, GET_XATTR, FLUSH, INTERRUPT, UNKNOWN = 1, 14, 2, 10, 18, 22, 25, 36, 4000
@@ -139,6 +139,27 @@ def test_the_reason_for_a_full_cluster_is_logged(kernel: Kernel, caplog: pytest.
     assert kernel.answer() == (1, errno.ENOSPC, b"")
     (warning,) = [record for record in caplog.records if record.levelname == "WARNING"]
     assert "The trash holds 1 B" in warning.__dict__["dfs_fields"]["reason"]
+
+
+def test_refusals_by_a_quota_pause_in_a_bounded_number_of_threads(
+    kernel: Kernel, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(_header: k.Header, _body: k.Body) -> None:
+        raise QuotaExceeded("the quota is full")
+
+    paused: list[float] = []
+    clock = SimpleNamespace(
+        monotonic=time.monotonic, sleep=lambda pause_s: (paused.append(pause_s), kernel.go_on.wait(60))
+    )
+    monkeypatch.setattr("dfs.mount.server.time", clock)
+    kernel.handlers[k.Unlink] = refuse
+    for unique in range(1, PAUSED_THREADS_MAX + 1):
+        kernel.send(request(UNLINK, unique, b"name\0"))
+    wait_until(lambda: len(paused) == PAUSED_THREADS_MAX, 30, "all refusals pause")
+    kernel.send(request(UNLINK, 100, b"name\0"))
+    assert kernel.answer() == (100, errno.EDQUOT, b"")
+    kernel.go_on.set()
+    assert {kernel.answer()[1] for _ in paused} == {errno.EDQUOT}
 
 
 def test_requests_without_a_reply_get_none(kernel: Kernel) -> None:
