@@ -71,7 +71,7 @@ def test_no_space_is_reported_only_if_freeing_space_would_help(
     refusal = refusals["put"]
     assert type(refusal) is errors.NotEnoughServers
     assert error_number(refusal) == number
-    advice = "The trash holds 3.0 KiB, which an administrator can free with `dfs expunge`"
+    advice = "The trash holds 3.0 KiB, which an administrator can free with `dfs trash empty`"
     for error in (*refusals.values(), s3_errors.from_dfs(refusal), web_errors.from_dfs(refusal)):
         assert (advice in str(error)) == (number == errno.ENOSPC)
         assert ("Another 2.0 KiB of deleted files" in str(error)) == (number == errno.ENOSPC)
