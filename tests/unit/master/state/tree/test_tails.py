@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from dfs.errors import Conflict, InvalidArgument, LimitExceeded, NotFound, QuotaExceeded, TailOpen
-from dfs.master.admin.export import export_lines, load_export
+from dfs.master.admin.export import export_lines, load_export, read_export
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import BeginTail, ChangeReplicas, CommitTail, ForgetAppenders, PutServer, ReplicaChange
 from dfs.master.state.queries.files import content_below, extent_window
@@ -268,7 +268,7 @@ def test_dumps_and_exports_keep_tails_and_appenders(master: Master) -> None:
     master.commit(0, path="/empty")
     loaded = MasterState()
     loaded.load(master.state.dump())
-    imported = load_export(export_lines(master.state.dump(), cluster="demo", log_index=7), "file")
+    imported = read_export(export_lines(master.state.dump(), cluster="demo", log_index=7), "file")
     for other in (loaded, imported):
         other.check_invariants()
         assert list(other.dump())[1:] == list(master.state.dump())[1:], "only the header's creation time may differ"
