@@ -3,6 +3,7 @@
 import contextlib
 import os
 import re
+import shlex
 import signal
 import subprocess
 import sys
@@ -18,6 +19,18 @@ from tests.support.mount.fuse_mounts import why_not_mountable
 REASON = "bind mounts need root" if os.geteuid() else why_not_mountable()
 pytestmark = [pytest.mark.long, pytest.mark.skipif(bool(REASON), reason=REASON)]
 FULL = pytest.mark.full
+# Both writes precede the first commit, after which the mount would refuse them at once.
+WRITE_BOTH = """
+import errno, os
+log, page = os.open("log", os.O_WRONLY | os.O_APPEND), os.open("page", os.O_WRONLY)
+os.write(log, b"2\\n")
+os.write(page, b"old\\n")
+for descriptor in log, page:
+    try:
+        os.fsync(descriptor)
+    except OSError as error:
+        print(errno.errorcode[error.errno])
+"""
 
 
 @pytest.fixture
@@ -64,12 +77,17 @@ class Volume:
     def read(self, name):
         return self.client.read_file(f"{self.path}/{name}")[1]
 
-    def refuse(self, pod):
-        """Fill the volume, and leave a record of `log` and the content of `page` unstored."""
+    def fill(self, pod):
         assert append(pod, "log", "1")
         assert shell(pod, f"touch page && head -c {MIB - 2} /dev/zero >filler")
-        assert not append(pod, "log", "2")
-        assert not shell(pod, "echo old | dd of=page conv=notrunc,fsync")
+
+    def refuse(self, pod):
+        """Fill the volume, and leave a record of `log` and the content of `page` unstored."""
+        self.fill(pod)
+        done = subprocess.run(
+            [sys.executable, "-c", WRITE_BOTH], cwd=pod, capture_output=True, timeout=WAIT_S, check=True
+        )
+        assert done.stdout.split() == [b"EDQUOT", b"EDQUOT"]
 
     def recover(self, node):
         """Return the content of the copies that the node's report names, by the name of their file."""
@@ -178,13 +196,15 @@ def test_a_running_container_keeps_its_refused_changes_while_other_pods_come_and
     volume, first = Volume(client, tmp_path.name), new_node()
     volume.start(first, "job")
     pod = volume.start(first, "running")
-    volume.refuse(pod)
-    with running(pod, "echo 2b | dd of=log oflag=append conv=notrunc", "unshare", "--pid", "--fork", "setsid"):
+    volume.fill(pod)
+    script = f"{shlex.join([sys.executable, '-c', WRITE_BOTH])} >/dev/null"
+    with running(pod, script, "unshare", "--pid", "--fork", "setsid"):
+        assert volume.read("log") == b"1\n"
         volume.leave(first, "job", is_last=False)
         volume.start(new_node(), "other")
         volume.expand()
         assert shell(pod, "sync log")
-    assert volume.read("log") == b"1\n2\n2b\n"
+    assert volume.read("log") == b"1\n2\n"
 
 
 @FULL
