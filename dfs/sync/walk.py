@@ -21,6 +21,7 @@ from dfs.errors import AlreadyExists, LocalError, NotADirectory, NotFound
 from dfs.net.messages import LocateManyReply
 from dfs.net.parts import Kind
 from dfs.rules.partial_names import is_unfinished
+from dfs.rules.upload_names import UPLOADS
 from dfs.sync.patterns import Rules
 from dfs.sync.plan import child_path
 from dfs.sync.transfer import Transfer
@@ -40,6 +41,13 @@ def _is_left_out(path: str, rules: Rules, *, is_directory: bool) -> bool:
     if is_unfinished(path.rpartition("/")[2], is_directory=is_directory):
         return True
     return bool(rules) and rules.excludes(path, is_directory=is_directory)
+
+
+def _is_not_downloaded(root: str, path: str, rules: Rules, *, is_directory: bool) -> bool:
+    """Return whether `get -r` omits an entry. A copy of the whole cluster has the parts that S3 has acknowledged."""
+    if root == "/" and path.rpartition("/")[2] == UPLOADS:
+        return rules.excludes(path, is_directory=is_directory)
+    return _is_left_out(path, rules, is_directory=is_directory)
 
 
 def local_sizes(root: Path, rules: Rules) -> Iterator[int]:
@@ -65,7 +73,7 @@ def remote_sizes(client: DfsClient, root: str, rules: Rules) -> Iterator[int]:
         path = full[top:]
         if path.startswith(excluded):
             continue
-        if _is_left_out(path, rules, is_directory=status.kind is Kind.DIRECTORY):
+        if _is_not_downloaded(root, path, rules, is_directory=status.kind is Kind.DIRECTORY):
             excluded = f"{path}/"
         elif status.kind is Kind.FILE and not status.link:
             yield status.size
@@ -152,7 +160,7 @@ def remote_pages(
         for file in page.files:
             if skipped and file.path.startswith(skipped):
                 continue
-            if _is_left_out(file.path, rules, is_directory=file.kind is Kind.DIRECTORY):
+            if _is_not_downloaded(root, file.path, rules, is_directory=file.kind is Kind.DIRECTORY):
                 skipped = skipped if file.kind is Kind.FILE else f"{file.path}/"
                 continue
             path = paths.join(root, file.path)

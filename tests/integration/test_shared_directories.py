@@ -121,6 +121,14 @@ def test_transfers_neither_copy_nor_end_a_multipart_upload(admin, s3, bucket, tm
     complete()
 
 
+def test_a_download_of_the_whole_cluster_has_the_parts_and_keeps_them_private(admin, s3, bucket, tmp_path):
+    begin_upload(s3, bucket, "scan")
+    Dfs(admin)("get", "-r", "--include", f"/{bucket}/***", "--exclude", "*", "/", str(tmp_path / "all"))
+    uploads = tmp_path / "all" / bucket / ".s3-uploads"
+    assert [part.name for part in uploads.glob("*/*")] == ["00001"]
+    assert uploads.stat().st_mode & 0o077 == 0
+
+
 def test_a_leftover_that_is_named_is_transferred(admin, bucket, tmp_path):
     name = partial_file_name("video")
     admin.put(b"saved", f"/{bucket}/.s3-uploads/id/00001", parents=True)
