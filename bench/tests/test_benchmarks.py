@@ -287,6 +287,12 @@ def test_slow_downloads_benchmark_serves_more_downloads_than_a_key_has_slots() -
     assert "slowest download: 0 KiB/s" not in output
 
 
+@pytest.mark.skipif(not is_mountable(), reason="needs root and /dev/fuse")
+def test_full_quota_benchmark_runs() -> None:
+    command = [sys.executable, "-m", "bench", "scale", "full_quota", "--refused=500", "--files=5", "--large=1"]
+    assert subprocess.check_output([*command, "--rounds=1"], cwd=ROOT, text=True).count("; speed ratio ") == 2
+
+
 def test_versions_benchmark_runs() -> None:
     command = [sys.executable, "-m", "bench", "scale", "versions", "--count=5", "--versions=50"]
     assert subprocess.check_output(command, cwd=ROOT, text=True).count("; rate ") == 5
