@@ -84,7 +84,8 @@ class Clients:
             await asyncio.sleep(0.5)
 
     async def delete_as(self, key_id: bytes, path: str) -> None:
-        await self._cluster.ask(FromKey(key_id, m.Delete(CallId(new_session_id(), 1, 1), path, recursive=True)))
+        call = CallId(new_session_id(), 1, 1, uid=2001)  # as from a mount
+        await self._cluster.ask(FromKey(key_id, m.Delete(call, path, recursive=True)))
 
     async def delete_for(self, key_name: str, path: str) -> None:
         """Delete with the cluster secret, so that the entry gives way to the writes of an access key."""
