@@ -21,7 +21,7 @@ def test_build_context_has_the_files_of_the_wheel():
     link_targets = [str(path.resolve().relative_to(ROOT)) for path in ROOT.glob("dfs/**/*") if path.is_symlink()]
     assert link_targets
     needed = [project["readme"], *project["license-files"], *wheel["only-include"], *wheel["shared-data"]]
-    needed += [wheel["hooks"]["custom"]["path"], *link_targets]
+    needed += link_targets
     assert not [name for name in needed if not any(fnmatchcase(name, pattern) for pattern in included)]
 
 

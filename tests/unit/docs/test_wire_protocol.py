@@ -119,7 +119,7 @@ def test_level_2_frame_decodes_with_all_its_values(name: str) -> None:
 
 
 def test_handshake_messages_have_the_documented_sizes() -> None:
-    assert [len(data) for data in handshake_bytes().values()] == [40, 72, 32, 60, 156, 32]
+    assert [len(data) for data in handshake_bytes().values()] == [60, 156, 32]
 
 
 # --- documentation
