@@ -152,11 +152,15 @@ class Server:
                 self._has_ended.set()
                 self._tick.set()
                 return
-            opcode = words[1]  # the requests without a reply never block
-            if opcode in k.NO_REPLY or self._threads.pause_reading(is_delayed=opcode in _ASYNCHRONOUS):
+            opcode, uid = words[1], words[6]
+            if opcode in k.NO_REPLY:  # these never block
                 self._handle(view[:size])
+            elif self._threads.admit(uid):
+                self._threads.pause_reading(is_delayed=opcode in _ASYNCHRONOUS)
+                self._handle(view[:size])
+                self._threads.finish(uid)
             else:
-                self._enqueue(view[:size])
+                self._enqueue(uid, view[:size])
 
     def _take_held(self, buffer: memoryview) -> int:
         """Copy the next held request into `buffer`, and return its size."""
@@ -164,7 +168,7 @@ class Server:
         buffer[: len(data)] = data
         return len(data)
 
-    def _enqueue(self, data: memoryview) -> None:
+    def _enqueue(self, uid: int, data: memoryview) -> None:
         """Queue a request until a thread is free."""
         unique, thread = int.from_bytes(data[8:16], sys.byteorder), int.from_bytes(data[32:36], sys.byteorder)
         copy = memoryview(bytes(data))
@@ -175,7 +179,7 @@ class Server:
                 return
             self._bodies[unique] = body
         self._waiting[unique] = thread
-        self._threads.submit(partial(self._handle_queued, unique, copy))
+        self._threads.submit(uid, partial(self._handle_queued, unique, copy))
 
     def _handle_queued(self, unique: int, data: memoryview) -> None:
         self._bodies.pop(unique, None)

@@ -4,18 +4,21 @@ The reader handles each request itself. It gives up its role for the duration of
 so a sequential program is served without thread switches. An idle thread takes over if a request arrives while the role
 is vacant. A handler may therefore block in any way, without announcing it.
 
-Invariants: the standby is armed exactly while the role is vacant, and work is queued only while no thread is idle.
+One user's requests get only a share of the threads, so that those which wait for an unavailable file delay nobody else.
+
+Invariants: the standby is armed exactly while the role is vacant, and a request is queued only while a limit applies.
 """
 
 import threading
-from collections import deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable
 from typing import Final
 
 from dfs.mount.fuse.standby import Standby
 from dfs.runtime.log import get_logger
 
-THREADS_MAX: Final = 64  # the last one only reads, and queues further requests
+THREADS_MAX: Final = 256  # that handle requests; another one reads, and queues further requests
+USER_THREADS_MAX: Final = 64  # the same for the requests of one UID
 
 log = get_logger(__name__)
 
@@ -30,7 +33,9 @@ class RequestThreads:
         self._reader: int | None = None  # the ID of the thread
         self._count = 0
         self._idle_count = 0
-        self._backlog: deque[Callable[[], None]] = deque()
+        self._running: Counter[int] = Counter()  # the admitted requests, by UID
+        self._running_count = 0
+        self._backlogs: defaultdict[int, deque[Callable[[], None]]] = defaultdict(deque)  # by UID
         self._has_ended = False
 
     def start(self) -> None:
@@ -45,30 +50,24 @@ class RequestThreads:
             self._has_ended = True
 
     def wait_for_turn(self) -> bool:
-        """Run queued work, and block until this thread is the reader. Return False if it must exit instead."""
-        while self._reader != threading.get_ident():
-            with self._lock:  # atomic, so that no work is queued while this thread becomes idle
-                if self.resume_reading():
-                    break
-                work = self._backlog.popleft() if self._backlog else None
-                if work is None:
-                    self._idle_count += 1
-            if work is None:
-                return self._stand_by()
-            work()
-        return True
+        """Block until this thread is the reader. Return False if it must exit instead."""
+        if self._reader == threading.get_ident():
+            return True
+        with self._lock:
+            if self.resume_reading():
+                return True
+            self._idle_count += 1
+        return self._stand_by()
 
-    def pause_reading(self, *, is_delayed: bool = False) -> bool:
-        """Give up the reader's role before code that may block. Return False, and keep it, if the pool is exhausted.
+    def pause_reading(self, *, is_delayed: bool = False) -> None:
+        """Give up the reader's role before code that may block.
 
         With `is_delayed`, an idle thread takes over after a short time, instead of when a request arrives.
         """
         with self._lock:
             if self._reader != threading.get_ident():
-                return True
+                return
             if not self._idle_count:
-                if self._count >= THREADS_MAX:
-                    return False
                 try:
                     self._start_thread()
                 except RuntimeError as error:  # no thread reads until a request completes
@@ -78,7 +77,6 @@ class RequestThreads:
                 self._standby.arm_timer()
             else:
                 self._standby.arm_device()
-            return True
 
     def resume_reading(self) -> bool:
         """Take the reader's role if it is vacant, and return whether it was.
@@ -92,14 +90,44 @@ class RequestThreads:
             self._standby.disarm()
             return True
 
-    def submit(self, work: Callable[[], None]) -> None:
-        """Queue work after `pause_reading` has failed, or run it now if a thread has become idle since."""
+    def admit(self, uid: int) -> bool:
+        """Return whether the limits allow another request of a user. If so, `finish` must follow it."""
         with self._lock:
-            if not self._idle_count:
-                self._backlog.append(work)
+            if self._running_count >= THREADS_MAX or self._running[uid] >= USER_THREADS_MAX:
+                return False
+            self._running[uid] += 1
+            self._running_count += 1
+            return True
+
+    def submit(self, uid: int, work: Callable[[], None]) -> None:
+        """Queue a request that was not admitted, or handle it now if another one has finished since."""
+        with self._lock:
+            if not self.admit(uid):
+                self._backlogs[uid].append(work)
                 return
         self.pause_reading()
         work()
+        self.finish(uid)
+
+    def finish(self, uid: int) -> None:
+        """End an admitted request, and handle the queued ones that this permits."""
+        while queued := self._replace_with_queued(uid):
+            uid, work = queued
+            self.pause_reading()
+            work()
+
+    def _replace_with_queued(self, finished_uid: int) -> tuple[int, Callable[[], None]] | None:
+        with self._lock:
+            self._running[finished_uid] -= 1
+            self._running_count -= 1
+            uid = next(filter(self.admit, self._backlogs), None)
+            if uid is None:
+                return None
+            backlog = self._backlogs.pop(uid)
+            work = backlog.popleft()
+            if backlog:
+                self._backlogs[uid] = backlog  # now the last, so that the users take turns
+            return uid, work
 
     def _stand_by(self) -> bool:
         """Wait as an idle thread. Return True as the reader, or False at the end."""

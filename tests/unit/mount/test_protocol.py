@@ -7,7 +7,7 @@ import pytest
 
 from dfs.errors import ProtocolError, VersionMismatch
 from dfs.mount.fuse import protocol as k
-from dfs.mount.fuse.threads import THREADS_MAX
+from dfs.mount.fuse.threads import USER_THREADS_MAX
 
 RECORDED = Path(__file__).parents[2] / "data" / "mount_requests.txt"
 REQUESTS = {
@@ -65,7 +65,7 @@ def test_init_requests_the_wanted_features_and_never_the_writeback_cache() -> No
     assert taken == k.WANTED
     assert not taken & k.Feature.WRITEBACK_CACHE
     assert int.from_bytes(answer[20:24], "little") == k.WRITE_SIZE_MAX
-    assert int.from_bytes(answer[16:18], "little") < THREADS_MAX, "background requests leave threads for others"
+    assert int.from_bytes(answer[16:18], "little") < USER_THREADS_MAX, "background requests leave threads for others"
     few, _ = k.negotiate(k.Init(7, 31, 0, k.Feature.BIG_WRITES | k.Feature.WRITEBACK_CACHE))
     assert few == k.Feature.BIG_WRITES
 

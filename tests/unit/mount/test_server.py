@@ -11,7 +11,7 @@ import struct
 import subprocess
 import threading
 import time
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
@@ -30,8 +30,8 @@ from dfs.testing.cluster import wait_until
 LOOKUP, OPEN, FORGET, UNLINK, RELEASE, GET_XATTR, FLUSH, INTERRUPT, UNKNOWN = 1, 14, 2, 10, 18, 22, 25, 36, 4000
 
 
-def request(kind: int, unique: int, body: bytes = b"", *, thread: int = 0) -> bytes:
-    return struct.pack("<IIQQIIIHH", k.HEADER_SIZE + len(body), kind, unique, 1, 0, 0, thread, 0, 0) + body
+def request(kind: int, unique: int, body: bytes = b"", *, thread: int = 0, user: int = 0) -> bytes:
+    return struct.pack("<IIQQIIIHH", k.HEADER_SIZE + len(body), kind, unique, 1, user, 0, thread, 0, 0) + body
 
 
 class Kernel:
@@ -233,6 +233,27 @@ def test_one_thread_always_reads_however_many_requests_block(kernel: Kernel) -> 
     assert sorted(kernel.answer()[0] for _ in range(count)) == list(range(1, count + 1))
 
 
+def test_the_blocked_requests_of_one_user_do_not_delay_another(kernel: Kernel) -> None:
+    count = THREADS_MAX + 5
+    for unique in range(1, count + 1):
+        kernel.send(request(OPEN, unique, bytes(8), user=1001))
+    kernel.send(request(LOOKUP, 999, b"name\0", user=1002))
+    assert kernel.answer() == (999, 0, b"name!")
+    kernel.go_on.set()
+    assert sorted(kernel.answer()[0] for _ in range(count)) == list(range(1, count + 1))
+
+
+def test_the_requests_of_many_users_take_a_limited_number_of_threads(kernel: Kernel) -> None:
+    count = THREADS_MAX + 50
+    for unique in range(1, count + 1):
+        kernel.send(request(OPEN, unique, bytes(8), user=unique))
+    kernel.send(request(FORGET, 998, (1).to_bytes(8, "little")))
+    wait_until(lambda: kernel.forgotten, 30, "all requests are read")
+    assert sum(thread.name == "dfs-mount" for thread in threading.enumerate()) <= THREADS_MAX + 1
+    kernel.go_on.set()
+    assert sorted(kernel.answer()[0] for _ in range(count)) == list(range(1, count + 1))
+
+
 def test_a_killed_process_gets_its_reply_immediately(kernel: Kernel) -> None:
     with subprocess.Popen(["sleep", "60"]) as program:
         kernel.send(request(OPEN, 7, bytes(8), thread=program.pid))
@@ -251,7 +272,7 @@ def test_a_killed_process_gets_its_reply_immediately(kernel: Kernel) -> None:
 
 
 def test_a_queued_request_is_never_overlooked(kernel: Kernel, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dfs.mount.fuse.threads.THREADS_MAX", 2)
+    monkeypatch.setattr("dfs.mount.fuse.threads.THREADS_MAX", 1)
 
     class Slow(deque[Any]):
         def append(self, work: Any) -> None:
@@ -259,7 +280,7 @@ def test_a_queued_request_is_never_overlooked(kernel: Kernel, monkeypatch: pytes
             time.sleep(0.2)  # without the lock, the other thread would become idle now
             super().append(work)
 
-    kernel.server._threads._backlog = Slow()
+    kernel.server._threads._backlogs = defaultdict(Slow)
     for unique in (1, 2):
         kernel.send(request(OPEN, unique, bytes(8)))
     kernel.ours.settimeout(60)
@@ -269,7 +290,7 @@ def test_a_queued_request_is_never_overlooked(kernel: Kernel, monkeypatch: pytes
 def test_the_flush_of_a_killed_process_is_handled_from_the_queue(
     kernel: Kernel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dfs.mount.fuse.threads.THREADS_MAX", 2)
+    monkeypatch.setattr("dfs.mount.fuse.threads.THREADS_MAX", 1)
     closed = threading.Event()
     kernel.handlers[k.Flush] = lambda _header, _body: closed.set() or ()
     kernel.send(request(OPEN, 1, bytes(8)))
