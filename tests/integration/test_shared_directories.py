@@ -5,6 +5,7 @@ import io
 import os
 import stat
 import subprocess
+import sys
 
 import pytest
 
@@ -108,6 +109,25 @@ def test_a_shared_mount_with_a_key_records_its_callers(cluster, admin, bucket, t
         script = "mkdir d; echo 1 >f; echo 2 >>log; ln -s f link; mkfifo fifo; cp f copy"
         subprocess.run(["sh", "-ec", script], cwd=point, user=BOB[0], group=BOB[1], check=True, timeout=WAIT_S)
     assert [(status.uid, status.gid) for _, status in admin.walk(f"/{bucket}")] == [BOB] * 6
+
+
+def test_a_refused_save_keeps_the_old_content_if_a_child_closes_the_file_first(cluster, admin, bucket, tmp_path):
+    saves = {
+        "child": "sh -c '/bin/true; head -c 200000 /dev/zero' >child",
+        "pipe": "sh -c 'head -c 200000 /dev/zero | cat' >pipe",
+        "self": f"{sys.executable} -c \"import subprocess; f = open('self', 'w'); subprocess.run('true'); "
+        "f.write(200000 * 'x'); f.close()\"",
+    }
+    for name in (*saves, "emptied"):
+        admin.put(b"old", f"/{bucket}/{name}")
+    admin.quotas.set(f"/{bucket}", stored_size=1000)
+    with mounted(cluster, tmp_path / "m", "mount") as point:
+        for script in ("head -c 200000 /dev/zero >full", *saves.values(), "truncate -s 0 emptied"):
+            subprocess.run(["sh", "-c", script], cwd=point / bucket, check=False, timeout=WAIT_S)
+        stored = [admin.read_file(f"/{bucket}/{name}")[1] for name in (*saves, "emptied")]
+        admin.quotas.clear(f"/{bucket}")
+        subprocess.run(["sync", "full", *saves], cwd=point / bucket, check=True, timeout=WAIT_S)
+    assert stored == [b"old", b"old", b"old", b""]
 
 
 @pytest.mark.parametrize("options", [[], ["--exclude", "/in/"]])

@@ -445,7 +445,8 @@ class Content:
             commit.settle()
         if commit.history.empty_revision and not layers.has_ranges:
             self._update_before_write()
-        if not (is_mapped or self._is_rewrite or layers.has_ranges) and offset < layers.base.size:
+        is_first_overwrite = not (is_mapped or self._is_rewrite or layers.has_ranges) and offset < layers.base.size
+        if is_first_overwrite and self._services.memory.is_scarce:  # in a versioned directory, it needs room
             self._services.refusals.check_rewrite(self.node)
         self._make_room(0 if is_mapped else offset + len(data))
         with self._lock:

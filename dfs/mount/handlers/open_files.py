@@ -70,6 +70,7 @@ class OpenFile:
         "is_writable",
         "losses_reported",
         "node",
+        "opener_pid",
         "revision",
         "slot",
     )
@@ -78,6 +79,7 @@ class OpenFile:
         self.node = content.node
         self.content = content
         self.draft = draft
+        self.opener_pid = 0  # 0 if an earlier daemon opened the file
         self.slot = slot  # of its record in the handover state
         self.revision = revision  # of the page cache once the kernel has processed the reply to OPEN; then NO_REVISION
         self.is_writable = flags & os.O_ACCMODE != os.O_RDONLY
@@ -111,6 +113,10 @@ def has_descriptor(pid: int, name: str) -> bool:
     except OSError:
         return True
     return False
+
+
+def _holds(pid: int, node: Node) -> bool:
+    return any(has_descriptor(pid, name) for name in {node.name, *(name for _, name in node.aliases)})
 
 
 class OpenFiles:
@@ -365,7 +371,8 @@ class OpenFiles:
         handle = self._handover.new_handle()
         note = HandleNote(node.id, flags, content.status, writers=content.writers.ids)
         slot = self._handover.save_handle(handle, header.unique, note)
-        self._files[handle] = OpenFile(content, flags, slot, draft, NO_REVISION if is_cached else revision)
+        file = self._files[handle] = OpenFile(content, flags, slot, draft, NO_REVISION if is_cached else revision)
+        file.opener_pid = header.pid
         return k.opened(handle, (k.OPEN_DIRECT_IO if is_direct else 0) | (k.OPEN_KEEP_CACHE if is_cached else 0))
 
     def _require_size(self, header: k.Header, node: Node, size: int, asked_s: float) -> None:
@@ -562,9 +569,10 @@ class OpenFiles:
             return ()
         is_first, file.is_emptied = file.is_emptied, False
         is_only_emptied = is_first and not file.content.has_dirty_data and not file.content.is_stale
-        file.is_flush_deferred = is_only_emptied and any(
-            has_descriptor(header.pid, name) for name in {file.node.name, *(name for _, name in file.node.aliases)}
-        )
+        holders = {header.pid} if is_only_emptied else set()
+        if self._awaits_data(file.content):  # then the close of an inherited descriptor must not commit either
+            holders = {header.pid, file.opener_pid}
+        file.is_flush_deferred = any(_holds(pid, file.node) for pid in holders)
         if file.is_flush_deferred:  # RELEASE commits
             file.content.end_append(header.pid)
         else:

@@ -235,9 +235,8 @@ def test_few_saves_wait_for_one_quota_and_further_ones_fail_before_they_truncate
     node = k.node_of(mount.ask(k.Lookup("old3"), home.node))
     with pytest.raises(errors.QuotaExceeded):
         mount.ask(resize(handle := home.open("old3"), 0), node)
-    with pytest.raises(errors.QuotaExceeded):
-        home.fill(handle, 10)
-    assert home.stored("old3") == OLD
+    home.fill(handle, 10)  # an overwrite needs no room
+    assert home.stored("old3") == b"n" * 10 + OLD[10:]
     mount.ask(resize(handle := home.open("old3", os.O_WRONLY | os.O_NONBLOCK), 0), node)  # as `truncate -s 0` does
     mount.close(handle)
     assert home.stored("old3") == b""
