@@ -44,6 +44,7 @@ class Preserve(NamedTuple):
     owners: bool = False
     groups: bool = False
     allowed_groups: Collection[int] | None = None  # the groups that the user may assign; None: all
+    inherits_group: bool = False  # see dfs.sync.shared_directories; `groups` is then False
     nanoseconds: bool = False  # the local file system stores nanoseconds, so they are compared
     xattrs: bool = False
     acls: bool = False
@@ -67,6 +68,11 @@ class Preserve(NamedTuple):
 
     def may_set_group(self, gid: int) -> bool:
         return self.groups and (self.allowed_groups is None or gid in self.allowed_groups)
+
+    def directory_mode(self, source_mode: int, target_mode: int) -> int:
+        """Return the permissions of an existing directory whose mode is copied."""
+        kept = target_mode & stat.S_ISGID if self.inherits_group else 0
+        return stat.S_IMODE(source_mode) | kept
 
 
 class Update(NamedTuple):
@@ -129,6 +135,8 @@ def changes_for(source: Attributes, target: Attributes, preserve: Preserve) -> N
     gid = source.gid if preserve.may_set_group(source.gid) else target.gid
     is_owner_changed = (uid, gid) != (target.uid, target.gid)
     mode = stat.S_IMODE(source.mode if preserve.modes else target.mode)
+    if kind == stat.S_IFDIR and preserve.modes:
+        mode = preserve.directory_mode(source.mode, target.mode)
     if kind == stat.S_IFREG and (uid, gid) != (source.uid, source.gid) and (preserve.modes or is_owner_changed):
         mode &= ~_SET_ID_BITS  # as `cp -p` does: the program would run as a different user or group
     # chown clears the set-id bits of a local file, so they are set again.

@@ -30,6 +30,7 @@ from dfs.rules.small_data import PACKED_FILE_SIZE_MAX
 from dfs.sync.patterns import Rules
 from dfs.sync.plan import EPOCH_MS
 from dfs.sync.resume.upload import upload_file
+from dfs.sync.shared_directories import attributes_without_group, inherits_group
 from dfs.sync.sources import has_true_size, opened_source, with_growing_hint
 from dfs.sync.transfer import FILE_ERRORS, Transfer
 from dfs.sync.walk import local_entries, make_root
@@ -50,6 +51,7 @@ class PutOptions:
     is_growing: bool = False  # the sources may change while they are read
     is_dense: bool = False  # store holes as zeros
     removes_source: bool = False
+    inherits_group: bool | None = None  # see dfs.sync.shared_directories; None: decide for each file
 
 
 def put_file(transfer: Transfer, source: Path, target: str, options: PutOptions, exists: bool | None = None) -> None:
@@ -72,7 +74,11 @@ def put_file(transfer: Transfer, source: Path, target: str, options: PutOptions,
     mtime_ms, attributes = 0, None
     if options.preserve:
         mtime_ns = _stored_time_ns(transfer, source, local)
-        mtime_ms, attributes = max(EPOCH_MS, mtime_ns // 1_000_000), attributes_of(local, mtime_ns)
+        inherits = options.inherits_group
+        if inherits is None:
+            inherits = inherits_group(transfer.client, source.parent, paths.parent(target))
+        copied = attributes_without_group if inherits else attributes_of
+        mtime_ms, attributes = max(EPOCH_MS, mtime_ns // 1_000_000), copied(local, mtime_ns)
     attributes = as_copy(attributes, local_mode(local), may_replace=options.force)
     with opened_source(source, local, is_growing=options.is_growing) as opened:
         try:
@@ -141,6 +147,7 @@ def put_tree(
 ) -> None:
     """Upload a directory tree; `earlier` lists the source directories already uploaded to the same `target`."""
     make_root(transfer.client, target, mode_of_source(source), parents=options.parents)
+    options = replace(options, inherits_group=options.preserve and inherits_group(transfer.client, source, target))
     tree = _TreeUpload(transfer, source, options, earlier)
     transfer.client.put_many(
         tree.small_files(target, rules),
@@ -181,7 +188,8 @@ class _TreeUpload:
                 transfer.skipped()
                 transfer.skip_ahead(local.st_size)
             elif self._is_packable(local):
-                yield PackItem(source, path)
+                attributes = attributes_without_group(local) if options.inherits_group else None
+                yield PackItem(source, path, attributes=attributes)
             else:
                 self.put_individually(PackItem(source, path))
 

@@ -29,6 +29,7 @@ from dfs.sync.local_tree import time_ms
 from dfs.sync.plan import EPOCH_MS, Action, Entry, Step, Type
 from dfs.sync.resume.upload import upload_file
 from dfs.sync.same_size import set_remote_time
+from dfs.sync.shared_directories import attributes_without_group
 from dfs.sync.walk import make_root
 from dfs.sync.xattrs import UnchangedFile, initial_xattrs, local_names, set_remote_xattrs
 from dfs.system import presence
@@ -73,8 +74,12 @@ class Upload(Direction):
         for step in self.run_plan(self.list_local, self.list_remote, protection):
             if step.entry.time_ms <= EPOCH_MS or self._needs_more(step.path):
                 self.submit(step.path, step.entry.size)
-            else:
-                yield PackItem(self.local_path(step.path), self.remote_path(step.path))
+                continue
+            source, attributes = self.local_path(step.path), None
+            if self.options.preserve.inherits_group:
+                with contextlib.suppress(OSError):  # the upload reports it
+                    attributes = attributes_without_group(source.stat())
+            yield PackItem(source, self.remote_path(step.path), attributes=attributes)
 
     def _needs_more(self, path: str) -> bool:
         """Whether a new file must be created with a group or extended attributes that `put_many` would not give it."""
@@ -114,7 +119,8 @@ class Upload(Direction):
     def send(self, path: str, size: int) -> int:  # noqa: ARG002 - the file may have changed since it was listed
         source, target = self.local_path(path), self.remote_path(path)
         status = source.stat()
-        new, preserved = attributes_of(status, self.client.stored_time_ns(status.st_mtime_ns)), self._preserved(path)
+        copied = attributes_without_group if self.options.preserve.inherits_group else attributes_of
+        new, preserved = copied(status, self.client.stored_time_ns(status.st_mtime_ns)), self._preserved(path)
         new = replace(new, xattrs=preserved.xattrs, drops_xattrs=preserved.drops_xattrs)
         options: dict[str, Any] = {
             "overwrite": not self.is_append_only,
@@ -177,7 +183,7 @@ class Upload(Direction):
         new = as_copy(new, mode, may_replace=False)
         made = self.client.make_directory(self.remote_path(path), parents=True, attributes=new)
         if mode and preserve.modes and made.mode & ~mode & 0o055 and not self.is_append_only:  # it existed
-            self.client.chmod(self.remote_path(path), stat.S_IMODE(mode))
+            self.client.chmod(self.remote_path(path), preserve.directory_mode(mode, made.mode))
         return True
 
     def remove(self, path: str, old: Entry, *, is_part: bool) -> None:

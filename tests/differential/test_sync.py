@@ -548,6 +548,9 @@ def compare_with_rsync(
 ) -> None:
     """`backups` are the values of --backup-dir for rsync and for dfs."""
     options = [*case.options, *case.filter_options(directory)]
+    is_shared = case.target and case.target[""].mode & ~case.source[""].mode & stat.S_ISGID
+    if direction == "upload" and is_shared and intended("sync-setgid-target"):
+        options.append("-g")
     rsync_options, dfs_options = [[f"--backup-dir={one}"] for one in backups] or ([], [])
     if "old" in backups and intended("sync-backup-inside"):
         rsync_options.append("--filter=protect /old")

@@ -35,6 +35,7 @@ from dfs.sync.download import Download
 from dfs.sync.lock import sync_lock
 from dfs.sync.patterns import Rules
 from dfs.sync.plan import DIRECTORY, Comparison, Listing, PlanOptions, empties_target
+from dfs.sync.shared_directories import inherits_group
 from dfs.sync.upload import Upload
 from dfs.system.directories import with_slashes
 from dfs.system.extended_attributes import HAS_XATTRS
@@ -49,7 +50,7 @@ _RSYNC_FLAGS: Final = (
     (("-p", "--perms"), "Preserve the modes of directories, and copy changes of mode."),
     (("-t", "--times"), "Preserve the times of directories, symbolic links and special files."),
     (("-o", "--owner"), "Preserve owners (root only)."),
-    (("-g", "--group"), "Preserve groups; without root, only groups that you belong to."),
+    (("-g", "--group"), "Preserve groups, even in a setgid TARGET; without root, only groups that you belong to."),
     (("-D", "--specials"), "Copy named pipes and sockets. Devices are never copied."),
     (("-L", "--copy-links"), "Copy the files and directories that symbolic links in SOURCE point to."),
     (("-H", "--hard-links"), "Preserve hard links between the copied files."),
@@ -154,8 +155,11 @@ def sync_command(cli: Cli, /, paths: tuple[str, ...], rules: Rules, as_json: boo
             follows_links=flags["copy_links"],
         )
         is_checked = plan_options.deletes and not plan_options.is_forced
+        preserve = _preserve(flags, is_restricted=is_upload and run.client.access.uses_key)
+        if is_upload and not flags["group"] and inherits_group(run.client, local, remote):
+            preserve = preserve._replace(groups=False, inherits_group=True)
         options = RunOptions(
-            preserve=_preserve(flags, is_restricted=is_upload and run.client.access.uses_key),
+            preserve=preserve,
             is_dry=is_dry,
             is_verbose=(flags["verbose"] or is_dry or (flags["progress"] and not is_quiet)) and not as_json,
             is_quiet=is_quiet,
