@@ -24,7 +24,7 @@ from dfs.net.blocking.channel import Channel
 from dfs.net.members import hinted_masters
 from dfs.net.parts import ClientTraffic, DeleteReplica, ScrubStatus
 from dfs.net.security.auth import ClusterKey
-from dfs.rules.feature_level import LEVEL, LEVEL_PREVIOUS
+from dfs.rules.feature_level import LEVEL, LEVEL_PREVIOUS, STOP_AND_UPGRADE
 from dfs.rules.ids import ChunkHandle
 from dfs.runtime.clock import SYSTEM_CLOCK, Clock, Deadline, boot_s
 from dfs.runtime.log import get_logger, unexpected
@@ -186,7 +186,7 @@ class Heartbeats:
         if reply.level < LEVEL_PREVIOUS and not reply.is_new:  # none of the reply's orders may be followed
             raise _MastersTooOld(
                 f"the masters are at feature level {reply.level}, but this chunk server needs level {LEVEL_PREVIOUS}; "
-                "stop all nodes, and upgrade them"
+                f"{STOP_AND_UPGRADE}"
             )
         self.cluster.update(reply, asked_s)
         if not reply.must_register:

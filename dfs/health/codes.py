@@ -126,6 +126,7 @@ class Code(enum.Enum):
     NODE_REJECTS_CLIENT = "node_rejects_client", "ports", _FAIL, _NONE
     NODE_MISMATCH = "node_mismatch", "ports", _FAIL, _NONE
     RAFT_PORT_UNREACHABLE = "raft_port_unreachable", "ports", _WARN, _NONE
+    MASTERS_TOO_OLD = "masters_too_old", "upgrade", _FAIL, _DEGRADED
     VERSIONS_DIFFER = "versions_differ", "versions", _WARN, _NONE
     NODES_OUTDATED = "nodes_outdated", "upgrade", _WARN, _NOTE
     UPGRADE_UNFINISHED = "upgrade_unfinished", "upgrade", _WARN, _NOTE

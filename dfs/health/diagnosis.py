@@ -104,4 +104,6 @@ class Diagnosis:
 
 
 def diagnose(seen: Observation) -> Diagnosis:
+    if too_old := nodes.check_old_masters(seen.masters):
+        return Diagnosis(seen, [too_old])  # other findings would be its effects, and their advice would do harm
     return Diagnosis(seen, [finding for check in _CHECKS for finding in check(seen)])

@@ -49,6 +49,7 @@ UP_AWAITS: Final = (
     | _HEARTBEAT
     | {
         Code.MASTERS_EMPTY,
+        Code.MASTERS_TOO_OLD,
         Code.SERVER_UNREGISTERED,
         Code.NODE_UNREACHABLE,
         Code.NODE_REJECTS_CLIENT,

@@ -31,7 +31,7 @@ from dfs.raft.storage.identity import Identity
 from dfs.raft.storage.journal import INLINE_SYNC_S, disk_error
 from dfs.raft.storage.records import RECOVER
 from dfs.raft.transport import RaftTransport
-from dfs.rules.feature_level import LEVEL, LEVEL_PREVIOUS
+from dfs.rules.feature_level import LEVEL, LEVEL_PREVIOUS, STOP_AND_UPGRADE
 from dfs.runtime.log import get_logger
 
 # These are handled even before this master has joined.
@@ -114,7 +114,7 @@ class MessageFilter:
         if level < LEVEL_PREVIOUS:
             return w.Refusal.OTHER, (
                 f"master {peer} supports only feature level {level}, but master {self._engine.name} needs "
-                f"{LEVEL_PREVIOUS}: stop all nodes, and upgrade them"
+                f"{LEVEL_PREVIOUS}: {STOP_AND_UPGRADE}"
             )
         self.origins.note_replacement(peer, self._identity.is_replaced_for(introduction))
         if why := self._origin_refusal(peer, introduction):

@@ -27,6 +27,7 @@ from dfs.raft.wire import (
     Refused,
     encode_raft,
 )
+from dfs.rules.feature_level import STOP_AND_UPGRADE
 from dfs.runtime.clock import random_fraction
 from dfs.runtime.log import get_logger
 
@@ -232,7 +233,7 @@ class RaftTransport:
             link.queue(0, encode_raft(self.filter.introduction()))
             link.flush(self.durable)
         else:
-            self._refuse(link, f"master {link.peer} supports only feature level 1: stop all nodes, and upgrade them")
+            self._refuse(link, f"master {link.peer} supports only feature level 1: {STOP_AND_UPGRADE}")
 
     def _check_introduction(self, link: Link, introduction: Introduction) -> None:
         refusal = self.filter.refusal(link.peer, introduction)

@@ -18,6 +18,7 @@ from typing import Final
 
 LEVEL: Final = 8  # the highest level that this release supports
 LEVEL_PREVIOUS: Final = 7  # that of the last release
+STOP_AND_UPGRADE: Final = "stop all nodes, and upgrade them; see `dfs help upgrade`"  # if one is below `LEVEL_PREVIOUS`
 
 LEVEL_SET_ID_BITS: Final = 8  # a change of a file's owner or content clears its set-user-ID and set-group-ID bits
 LEVEL_PRIVATE_COPIES: Final = 8  # a copy within the cluster is never more readable than its source

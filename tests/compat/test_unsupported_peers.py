@@ -126,7 +126,8 @@ def test_a_chunk_server_refuses_old_masters_and_keeps_its_data(
 
 
 @pytest.mark.parametrize(
-    ("commit", "advice"), [(FIRST, "too old and must be upgraded"), (SIXTH, "at feature level .*upgrade the cluster")]
+    ("commit", "advice"),
+    [(FIRST, "too old and must be upgraded"), (SIXTH, "feature level .*stop all nodes, and upgrade them")],
 )
 def test_a_client_refuses_an_old_cluster(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, commit: str, advice: str
@@ -139,6 +140,18 @@ def test_a_client_refuses_an_old_cluster(
             check_refused(new, advice, "status")
         assert old.do("cat", "/file") == DATA
         assert old.run("stat", "/copy").returncode
+
+
+def test_up_starts_no_node_beside_old_masters(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
+    with cluster_of(source_of(SIXTH, tmp_path_factory), tmp_path) as cluster, cluster.commands(ROOT) as new:
+        cluster.daemons.stop("c1")
+        for words in ("up", "c1"), ("up",), ("status",), ("doctor",):
+            result = new.run(*words)
+            output = (result.stdout + result.stderr).decode()
+            assert result.returncode
+            assert "stop all nodes, and upgrade them; see `dfs help upgrade`" in output
+            assert not re.search("one at a time|try again|admin recover", output)
+            assert "c1" not in cluster.daemons.pids()
 
 
 def test_a_client_can_finish_the_upgrade_to_the_last_release(

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 
-from dfs.admin.local.health import masters_with_leader, wait_until_healthy, wait_until_joined
+from dfs.admin.local.health import masters_with_leader, refuse_old_masters, wait_until_healthy, wait_until_joined
 from dfs.admin.local.log_reasons import exit_reason_in, group_by_message, join_failure_in
 from dfs.admin.local.node_disks import refuse_missing_run_files
 from dfs.admin.local.ports import other_port_prefix
@@ -106,6 +106,8 @@ class LocalCluster:
         with locked(self.config.run_dir):
             running = self.pids()
             self._make_secret(running)
+            if running:
+                refuse_old_masters(self.config)
             started = [name for name in self.names if name in names and name not in running]
             self._check_addresses([name for name in started if name not in self._launchers])
             stuck = [name for name in started if not self._has_exited(name)]  # `down` still needs their pid files

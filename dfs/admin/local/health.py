@@ -12,8 +12,9 @@ from dfs.admin.health_collector import Extra, observe
 from dfs.chunk.storage.backups import backups_in
 from dfs.client import ClusterAccess, DfsClient
 from dfs.config import ClusterConfig
-from dfs.errors import DeadlineExceeded, DfsError
+from dfs.errors import DeadlineExceeded, DfsError, Unsupported
 from dfs.health.checks.masters import CONVERTING
+from dfs.health.checks.nodes import check_old_masters
 from dfs.health.checks.servers import unregistered_servers
 from dfs.health.checks.state import may_be_missing
 from dfs.health.codes import Code, Effect
@@ -114,10 +115,20 @@ def _wait_for_assessment(config: ClusterConfig, client: DfsClient, deadline: Dea
         time.sleep(POLL_INTERVAL_S)
 
 
+def _responding_masters(config: ClusterConfig) -> list[MasterStatus]:
+    with DfsClient(ClusterAccess.from_config(config), timeout_s=_CALL_TIMEOUT_S) as client:
+        return [answer for answer in client.master_statuses() if isinstance(answer, MasterStatus)]
+
+
+def refuse_old_masters(config: ClusterConfig) -> None:
+    """Raise `Unsupported` if masters are running beside which no node of this release may start."""
+    if too_old := check_old_masters(_responding_masters(config)):
+        raise Unsupported(too_old.summary)
+
+
 def masters_with_leader(config: ClusterConfig) -> frozenset[str]:
     """Return the names of the leader and of the masters that follow it."""
-    with DfsClient(ClusterAccess.from_config(config), timeout_s=_CALL_TIMEOUT_S) as client:
-        found = [answer for answer in client.master_statuses() if isinstance(answer, MasterStatus)]
+    found = _responding_masters(config)
     leaders = {master.name for master in found if master.role == "leader"}
     return frozenset(master.name for master in found if master.leader in leaders)
 

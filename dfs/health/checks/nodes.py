@@ -1,6 +1,6 @@
 """Checks that apply to masters and chunk servers alike: reachability, versions, encryption and unexpected errors."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -9,9 +9,11 @@ from dfs.errors import AuthenticationFailed, ConnectionFailed, DeadlineExceeded,
 from dfs.health.codes import Code
 from dfs.health.findings import Finding, ok, problem
 from dfs.health.observation import Observation
+from dfs.net.parts import MasterStatus
 from dfs.net.probes import NodeAnswer
 from dfs.net.sockets import NameUnknown, NoRoute
 from dfs.rules.addresses import host_of, is_loopback, is_one_machine, way_to_start
+from dfs.rules.feature_level import LEVEL_PREVIOUS, STOP_AND_UPGRADE
 from dfs.rules.formatting import count_text, names_text, shell_quote
 
 PLAINTEXT_RISK: Final = "anyone on the network can read and change files in transit, and access keys are refused"
@@ -86,6 +88,18 @@ def _node_levels(seen: Observation) -> dict[tuple[str, str], int]:
         if server.state != "dead" and server.heartbeat_age_s >= 0:
             levels["chunk server", server.info.name] = server.level
     return levels
+
+
+def check_old_masters(masters: Iterable[MasterStatus]) -> Finding | None:
+    """Report the masters that cannot run beside this release, which rules out a rolling upgrade."""
+    names = [master.name for master in masters if master.level < LEVEL_PREVIOUS]
+    if not names:
+        return None
+    what = f"dfs {__version__} cannot work with masters that do not support feature level {LEVEL_PREVIOUS}"
+    why, where = "a rolling upgrade would lock out the remaining nodes", names_text(names)
+    return problem(
+        Code.MASTERS_TOO_OLD, where, what, why, STOP_AND_UPGRADE, summary=f"{what} ({where}): {STOP_AND_UPGRADE}"
+    )
 
 
 def check_versions(seen: Observation) -> Iterator[Finding]:

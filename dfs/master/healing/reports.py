@@ -35,7 +35,7 @@ from dfs.master.state.queries.groups import is_backed_up
 from dfs.net import messages as m
 from dfs.net.parts import CopyReplica, GroupLayout, ReplicaReport
 from dfs.rules.addresses import split_address
-from dfs.rules.feature_level import LEVEL_PREVIOUS
+from dfs.rules.feature_level import LEVEL_PREVIOUS, STOP_AND_UPGRADE
 from dfs.rules.ids import ID_SIZE, ChunkHandle, ServerId, allocated_ms, id_text
 from dfs.runtime.clock import Deadline
 from dfs.runtime.log import get_logger
@@ -610,10 +610,10 @@ def _check_heartbeat(message: m.Heartbeat) -> None:
 def _check_registration(message: m.RegisterServer) -> None:
     """Raise `InvalidArgument` unless the registration has a valid level, ID, name, rack, capacity and address."""
     if message.level < LEVEL_PREVIOUS:
-        log.error("server_too_old", server=message.name, level=message.level, action="stop all nodes, and upgrade them")
+        log.error("server_too_old", server=message.name, level=message.level, action=STOP_AND_UPGRADE)
         raise InvalidArgument(
             f"chunk server {message.name} supports only feature level {message.level}, but the masters need "
-            f"{LEVEL_PREVIOUS}: stop all nodes, and upgrade them"
+            f"{LEVEL_PREVIOUS}: {STOP_AND_UPGRADE}"
         )
     if len(message.server_id) != ID_SIZE or not message.incarnation:
         raise InvalidArgument(f"chunk server {message.name!r} sent an invalid ID; check its data directories")

@@ -20,6 +20,7 @@ from dfs.errors import ConnectionFailed, NoQuorum
 from dfs.net.parts import DiskReport, MasterStatus, ScrubStatus, ServerLoad, SpaceStatus
 from dfs.net.security.secret_file import make_secret
 from dfs.net.sockets import listening_socket
+from dfs.rules.feature_level import LEVEL
 from dfs.testing.memory_client import MemoryClient, healthy_status
 
 Run = Callable[..., Result]
@@ -240,8 +241,8 @@ def test_doctor_reports_a_byte_order_mark_in_the_secret(cluster_ini: Path, run: 
 def test_doctor_reports_an_outdated_configuration(cluster_ini: Path, client: MemoryClient, run: Run) -> None:
     """The leader has a new address, which the listed masters know but cluster.ini does not."""
     client.masters = [
-        MasterStatus("m1", "follower", 7, 42, 42, "m4", "0.1.0", 61.0),
-        MasterStatus("m2", "follower", 7, 42, 42, "m4", "0.1.0", 61.0),
+        MasterStatus("m1", "follower", 7, 42, 42, "m4", "0.1.0", 61.0, level=LEVEL),
+        MasterStatus("m2", "follower", 7, 42, 42, "m4", "0.1.0", 61.0, level=LEVEL),
         ("127.0.0.1:7403", ConnectionFailed("cannot connect")),
     ]
     told = run("doctor").output

@@ -24,7 +24,7 @@ from dfs.mount import device
 from dfs.mount.device import Mount
 from dfs.net.messages import BackupFile, BackupStatus, KeptBackup, NewerCopy
 from dfs.net.parts import DiskReport, MasterStatus, ServerStatus
-from dfs.rules.feature_level import LEVEL
+from dfs.rules.feature_level import LEVEL, LEVEL_PREVIOUS, STOP_AND_UPGRADE
 from dfs.testing.memory_client import MemoryClient
 
 Run = Callable[..., Result]
@@ -122,6 +122,15 @@ def test_unfinished_upgrade_is_a_note(client: MemoryClient, run: Run) -> None:
     assert "upgrade: not finished: run `dfs admin finish-upgrade`\n" in run("status").output
     change_cluster(client, level=LEVEL + 1)
     assert "upgrade" not in run("status").output
+
+
+def test_masters_that_are_too_old_are_the_only_finding(client: MemoryClient, run: Run) -> None:
+    change_masters(client, level=(LEVEL, LEVEL_PREVIOUS, LEVEL_PREVIOUS), state_level=1)
+    assert "stop all nodes" not in run("status").output
+    change_masters(client, level=(LEVEL, LEVEL_PREVIOUS - 1, LEVEL_PREVIOUS - 1))
+    assert run("status").output.splitlines()[0].endswith(STOP_AND_UPGRADE)
+    assert [it["code"] for it in json.loads(run("status", "--json").stdout)["findings"]] == ["masters_too_old"]
+    assert STOP_AND_UPGRADE in (describe_missing(CONFIG, {"m1"}, cast(DfsClient, client)) or "")
 
 
 def test_status_says_that_the_masters_are_converting_old_data(client: MemoryClient, run: Run) -> None:

@@ -31,6 +31,7 @@ from dfs.net.parts import MasterStatus
 from dfs.net.security.secret_file import make_secret
 from dfs.net.sockets import listening_socket
 from dfs.rules.addresses import split_address
+from dfs.rules.feature_level import LEVEL
 from dfs.testing.memory_client import MemoryClient
 
 Run = Callable[..., Result]
@@ -271,7 +272,7 @@ def test_status_shows_dead_masters_and_exits_with_1(client: MemoryClient, run: R
 
 def test_status_works_without_a_quorum(client: MemoryClient, run: Run) -> None:
     client.masters = [
-        MasterStatus("m1", "candidate", 9, 40, 40, "", "0.1.0", 3.0),
+        MasterStatus("m1", "candidate", 9, 40, 40, "", "0.1.0", 3.0, level=LEVEL),
         ("127.0.0.1:7402", ConnectionFailed("refused")),
         ("127.0.0.1:7403", ConnectionFailed("refused")),
     ]

@@ -39,6 +39,7 @@ from dfs.net.parts import (
     SpaceStatus,
 )
 from dfs.net.sockets import NoRoute, connect_error, is_own_address
+from dfs.rules.feature_level import LEVEL
 from dfs.rules.ids import ServerId
 
 GIB = 1 << 30
@@ -385,7 +386,7 @@ def diagnose_masters(
 
 
 def master(name: str, role: str = "follower", *, applied: int = 500, checkpoint: int = 0) -> MasterStatus:
-    return MasterStatus(name, role, 3, applied, applied, "m1", "1.0", 60.0, checkpoint)
+    return MasterStatus(name, role, 3, applied, applied, "m1", "1.0", 60.0, checkpoint, level=LEVEL)
 
 
 def test_full_quorum_is_ok() -> None:
@@ -453,14 +454,15 @@ def test_master_findings() -> None:
 
 
 def status(*servers: ServerStatus, missing: int = 0, under: int = 0) -> GetClusterStatusReply:
-    return GetClusterStatusReply(servers, SpaceStatus(0, 0, 0, 0, 0, 9, 0, 0, 0, under, under, missing), 3, 64 << 20)
+    space = SpaceStatus(0, 0, 0, 0, 0, 9, 0, 0, 0, under, under, missing)
+    return GetClusterStatusReply(servers, space, 3, 64 << 20, level=LEVEL)
 
 
 def chunk_server(number: int, state: str = "alive", disk: str = "ok", free: int = 1 << 30) -> ServerStatus:
     info = ServerInfo(ServerId(bytes([number]) * 16), f"c{number}", f"10.0.0.{number}:1", "r1", state != "dead")
     free = free if disk == "ok" else 0
     reports = (DiskReport("/d", 1 << 40, free, 1, disk, "why" if disk != "ok" else ""),)
-    return ServerStatus(info, state, 31.0, 1 << 40, free, 1, reports)
+    return ServerStatus(info, state, 31.0, 1 << 40, free, 1, reports, level=LEVEL)
 
 
 @pytest.mark.parametrize(("other", "level"), [("alive", Level.WARN), ("dead", Level.FAIL)])

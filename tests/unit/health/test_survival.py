@@ -10,6 +10,7 @@ from dfs.health.survival import survival
 from dfs.net import messages as m
 from dfs.net.parts import MasterStatus, ProtectionStatus, ServerInfo, ServerStatus, SpaceStatus
 from dfs.rules.addresses import RACK_UNSET
+from dfs.rules.feature_level import LEVEL
 
 pytestmark = pytest.mark.guarantee("Healthy means protected")
 MACHINES = ProtectionStatus(2, 1, domain_kind="machine")
@@ -28,7 +29,7 @@ def observed(protection, hosts, *, kernels="", down=0, replication=3):
     """The masters are on `hosts`. Machines x and y are in one rack, z and w in their own, and v has no chunk server."""
     members = [m.MasterMember(f"m{n}", f"{host}:{n}", "") for n, host in enumerate(hosts, 1)]
     masters = [
-        MasterStatus(it.name, "follower", 1, 1, 1, "m1", "", 1.0, boot_id=kernels[n : n + 1])
+        MasterStatus(it.name, "follower", 1, 1, 1, "m1", "", 1.0, boot_id=kernels[n : n + 1], level=LEVEL)
         for n, it in enumerate(members[down:])
     ]
     servers = tuple(

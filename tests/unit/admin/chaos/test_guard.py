@@ -25,6 +25,7 @@ from dfs.errors import ConnectionFailed, DeadlineExceeded
 from dfs.health.observation import Observation, UnresponsiveMaster
 from dfs.net.messages import ErasureStatus, GroupCount
 from dfs.net.parts import DiskReport, MasterStatus, SpaceStatus
+from dfs.rules.feature_level import LEVEL
 from dfs.testing.memory_client import healthy_status
 
 SERVERS = tuple(ServerView(f"c{n}", "alive") for n in (1, 2, 3, 4))
@@ -58,7 +59,7 @@ def observed(
     status = healthy_status(msgspec.structs.replace(NO_SPACE, **space or {}))
     servers = tuple(msgspec.structs.replace(it, **c2 or {}) if it.info.name == "c2" else it for it in status.servers)
     seen = Observation(
-        [MasterStatus(it.name, it.role, 1, 9, 9, "m1", "1.0", 60.0) for it in masters if it.role],
+        [MasterStatus(it.name, it.role, 1, 9, 9, "m1", "1.0", 60.0, level=LEVEL) for it in masters if it.role],
         [UnresponsiveMaster(it.name, "127.0.0.1:1", ConnectionFailed("refused")) for it in masters if not it.role],
         msgspec.structs.replace(status, **{"servers": servers, **changes}),
         error,
