@@ -11,7 +11,7 @@ from dfs.client.rpc.connections import exchange
 from dfs.errors import Unsupported
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel, expect
-from dfs.rules.feature_level import LEVEL, LEVEL_PREVIOUS
+from dfs.rules.feature_level import LEVEL, LEVEL_PREVIOUS, STOP_AND_UPGRADE
 from dfs.runtime.clock import Deadline
 
 _FOR_ANY_LEVEL: Final = (m.GetClusterStatus, m.FinishUpgrade)  # needed to follow the advice of the error
@@ -31,10 +31,13 @@ class LevelCheck:
         """Raise `Unsupported` unless `message` may be sent, or the error of a master that cannot tell the level."""
         if not self.is_due(channel, message):
             return
-        level = expect(exchange(channel, m.GetClusterStatus(), deadline), m.GetClusterStatusReply).level
+        level = expect(exchange(channel, m.GetMasterStatus(), deadline), m.GetMasterStatusReply).master.state_level
+        if level < LEVEL_PREVIOUS:  # this master may be behind; only now is a leader needed, which stale reads may lack
+            level = expect(exchange(channel, m.GetClusterStatus(), deadline), m.GetClusterStatusReply).level
         if level < LEVEL_PREVIOUS:
             raise Unsupported(
                 f"cluster {self._cluster!r} is at feature level {level}, but this client needs level {LEVEL_PREVIOUS}; "
-                f"run `dfs admin finish-upgrade` if all nodes have dfs 0.{LEVEL_PREVIOUS}, or else upgrade the cluster"
+                f"run `dfs admin finish-upgrade` if all nodes have dfs 0.{LEVEL_PREVIOUS}; "
+                f"otherwise {STOP_AND_UPGRADE}"
             )
         self._has_passed = True

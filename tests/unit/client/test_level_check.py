@@ -51,6 +51,18 @@ def test_older_masters_are_asked_once(access, checks, monkeypatch):
     checks.assert_not_called()
 
 
+def test_a_stale_read_from_older_masters_needs_no_leader(tmp_path, monkeypatch):
+    monkeypatch.setattr(level_check, "LEVEL", LEVEL + 1)
+    with MemoryCluster(tmp_path, masters=3, chunk_servers=1, replication=1) as cluster:
+        with cluster.client() as admin:
+            file = admin.keys.key_file(admin.keys.create("user", "/", "read,list"))
+        cluster.stop_master("m1")
+        cluster.master("m2").log.age_s = 0.0
+        for access in cluster.access(), ClusterAccess(file.key.cluster, file.masters, key=file.key):
+            with DfsClient(access, stale_s=600, timeout_s=5) as client:
+                assert client.stat("/").path == "/"
+
+
 @pytest.mark.parametrize("stale_s", [0, 60])
 def test_a_cluster_below_the_previous_level_only_tells_its_status(cluster, access, monkeypatch, stale_s):
     with monkeypatch.context() as patch, DfsClient(access, stale_s=stale_s) as client:
@@ -58,7 +70,7 @@ def test_a_cluster_below_the_previous_level_only_tells_its_status(cluster, acces
         patch.setattr(level_check, "LEVEL_PREVIOUS", LEVEL + 1)
         for call in client.stat, client.make_directory, client.stat:
             assert client.cluster_status().level == LEVEL  # its connection is used again
-            with pytest.raises(Unsupported, match=r"run `dfs admin finish-upgrade`.*upgrade the cluster") as caught:
+            with pytest.raises(Unsupported, match=r"run `dfs admin finish-upgrade`.*stop all nodes") as caught:
                 call("/new")
             assert not caught.value.may_have_happened
         if not access.uses_key:
