@@ -1,4 +1,4 @@
-"""Where compaction, pins and draining meet, on an in-process cluster."""
+"""Where compaction, pins, draining and conversions meet, on an in-process cluster."""
 
 import io
 import os
@@ -10,6 +10,7 @@ import pytest
 from dfs.client import DfsClient
 from dfs.errors import NotEnoughServers
 from dfs.master.backup.offline_exports import REQUEST_FILE, request_pin, send_request
+from dfs.master.cluster_clock import ClusterClock
 from dfs.master.compaction.compactor import Compactor
 from dfs.master.state.commands import (
     ChangeReplicas,
@@ -74,6 +75,31 @@ def test_locate_by_extent_index_holds_no_file_and_a_stored_hold_delays_no_compac
     hold = HoldFile(status.inode, status.version, cluster.clock.wall_ms() + 86_400_000)
     cluster.run(cluster.leader.leadership.propose_or_raise(hold))
     assert compacts(cluster)
+
+
+@pytest.mark.guarantee("A recent export stays readable")
+def test_conversion_waits_for_a_confirmed_clock_and_pins_earlier_exports(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr("dfs.master.conversion.LEVEL_PREVIOUS", 2)
+        cluster = BackupCluster(tmp_path, level=2, compaction_min_gain=1)
+        with cluster.client() as client:
+            mostly_dead(client)
+    with cluster, cluster.client() as client:
+        cluster.clock.advance(2 * cluster.config.export_keep_s)  # the cluster is stopped for longer than the pin lasts
+        with monkeypatch.context() as patch:
+            patch.setattr(ClusterClock, "is_trusted", False)
+            cluster.run(cluster.leader.conversion.run_once())
+            assert cluster.leader.state.level == 2
+        cluster.run(cluster.leader.conversion.run_once())
+        cluster.pass_time(1)
+        assert client.repack("/").chunk_count == 1
+        cluster.pass_time(GRACE_S + 1)
+        assert cluster.replica_count() == 6
+        cluster.pass_time(cluster.config.export_keep_s)
+        cluster.pass_time(1)
+        assert cluster.replica_count() == 3
 
 
 @pytest.mark.guarantee("A recent export stays readable")

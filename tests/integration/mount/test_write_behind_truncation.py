@@ -8,6 +8,7 @@ import pytest
 from dfs import errors
 from dfs.mount.fuse import protocol as k
 from dfs.mount.handover.calls import CallJournal
+from dfs.mount.truncation import by_edits
 from dfs.net import messages as m
 from tests.support.mount.failed_close import lose_replies, truncate
 
@@ -138,6 +139,18 @@ def test_the_write_precedes_appends_if_the_truncation_has_removed_only_dirty_dat
     (content,) = failed.server.filesystem._contents.values()
     content.truncate(0)
     write_behind_truncation(failed, "running", "append", handle)
+    failed.server.ask(k.Fsync(handle))
+    assert stored(failed) == (b"newAFTER", {})
+
+
+@pytest.mark.parametrize("commit", COMMITS[:2])
+def test_the_write_precedes_appends_after_a_conversion(failed, cluster, monkeypatch, commit):
+    parts = cluster.masters[0].state.parts
+    monkeypatch.setattr(parts.edits, "first_revision", 0)  # masters at level 4 record no edits
+    with monkeypatch.context() as patch:
+        patch.setattr(by_edits, "TruncationByEdits", by_edits.TruncationByExtents)
+        handle = write_behind_truncation(failed, commit, "append")
+    parts.raise_level(parts.level)  # begins the record, as the conversion does
     failed.server.ask(k.Fsync(handle))
     assert stored(failed) == (b"newAFTER", {})
 

@@ -19,6 +19,7 @@ from dfs.net import messages as m
 from dfs.net.attributes import XATTRS_SIZE_MAX
 from dfs.net.parts import TIME_MS_MAX
 from dfs.net.stamps import HISTORY, STAMP_XATTR, LockMode, Stamp, entry_name, version_path
+from tests.support.in_process.cluster import MemoryCluster
 from tests.support.in_process.mirror import Killed, versioning_of, versions_in
 
 ENABLED = m.VersioningState.ENABLED
@@ -280,6 +281,23 @@ def test_a_mirror_of_a_subdirectory_says_that_it_omits_versions(sites):
         result = pull(keyed, path, sites.target, sites.root, verify=True)
     assert "subdirectory" in result.omitted_versions
     assert (result.differences, b"".join(sites.target.read(f"{sites.root}/f"))) == ((), b"current")
+
+
+def test_a_target_at_level_5_gets_the_versions_after_its_conversion(sites, tmp_path, monkeypatch):
+    versioned(sites, "/a").put("d/f", b"one")
+    sites.source.put(b"two", f"{sites.root}/a/d/f", overwrite=True)
+    sites.snapshot()
+    monkeypatch.setattr("dfs.master.conversion.LEVEL_PREVIOUS", 5)
+    monkeypatch.setattr("dfs.mirror.site.MasterDiffer", lambda *arguments, **_: MasterDiffer(*arguments))  # as in 0.5.0
+    with MemoryCluster(tmp_path, chunk_servers=1, replication=1, level=5) as cluster, cluster.client() as sites.target:
+        sites.pull()
+        monkeypatch.undo()
+        cluster.run(cluster.masters[0].conversion.run_once())
+        assert versions_in(sites.target, sites.root) != versions_in(sites.source, sites.root)
+        result = sites.pull(verify=True)
+        assert (result.differences, result.omitted_versions) == ((), "")
+        assert versions_in(sites.target, sites.root) == versions_in(sites.source, sites.root)
+        assert not sites.pull().is_new
 
 
 def test_a_diff_without_versions_has_totals_that_match_the_entries(sites):

@@ -14,7 +14,7 @@ from dfs.net.messages import KeyRights, KeyState
 from dfs.s3 import accounts
 from dfs.s3.accounts import Accounts
 from dfs.s3.credentials import ID_VARIABLE, SECRET_VARIABLE, Choice, parse_credentials, read_choices
-from dfs.s3.key_binding import bind, refusals
+from dfs.s3.key_binding import _own_key_id, bind, refusals
 from dfs.s3.protocol.errors import S3Error
 from tests.support.in_process.cluster import MemoryCluster
 
@@ -287,3 +287,14 @@ def test_a_revocation_outlasts_the_record_of_its_key(node, monkeypatch):
     monkeypatch.undo()
     assert from_environment(node) + described(node, lines) == ()
     assert [key.name for key in node.keys.list()] == ["after-alice", "after-s3-admin"]
+
+
+def test_credentials_from_before_the_govern_right_keep_their_key(tmp_path, monkeypatch):
+    monkeypatch.setattr("dfs.master.conversion.LEVEL_PREVIOUS", 5)
+    with MemoryCluster(tmp_path, chunk_servers=1, replication=1, level=5) as cluster, cluster.client() as node:
+        key_id = _own_key_id("admin")
+        node.keys.create("s3-admin", "/s3", "read,list,write", key_id=key_id)  # as the gateway of 0.5.0 did
+        monkeypatch.undo()
+        cluster.run(cluster.masters[0].conversion.run_once())
+        assert [credential.key_id for credential in from_environment(node)] == [key_id]
+        assert [(key.name, key.rights) for key in node.keys.list()] == [("s3-admin", 15)]
