@@ -54,10 +54,8 @@ MNT_DETACH: Final = 2
 UMOUNT_NOFOLLOW: Final = 8
 DEFAULTS: Final = MountOptions()
 APPARMOR: Final = Path("/etc/apparmor.d/fusermount3")  # the profile of Ubuntu 25.04 and later
-_CANNOT_ASK: Final = (
-    frozenset(  # the daemon is dead, is of an earlier release, or belongs to a user without allow_other
-        {errno.ENOTCONN, errno.ECONNABORTED, errno.EOPNOTSUPP, errno.ENODATA, errno.EACCES, errno.EPERM}
-    )
+_CANNOT_ASK: Final = frozenset(  # the daemon is dead, does not serve this caller, or lacks the attribute
+    {errno.ENOTCONN, errno.ECONNABORTED, errno.EOPNOTSUPP, errno.ENODATA, errno.EACCES, errno.EPERM}
 )
 _USER: Final = re.compile(r"\buser_id=(\d+)")
 
@@ -299,7 +297,7 @@ def force_unmount(mount_point: Path) -> None:
     """
     _require_mount(mount_point)
     outcome = _abort(mount_point)
-    reason = f"the daemon has refused, or is of an earlier release ({os.strerror(outcome)})"
+    reason = f"the daemon has refused ({os.strerror(outcome)})"
     if outcome == errno.ETIMEDOUT:
         reason = f"the daemon has not responded for {ABORT_WAIT_S:g} s"
     if outcome in (0, errno.ENOSPC):

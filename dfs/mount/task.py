@@ -38,7 +38,7 @@ class Task(NamedTuple):
             access |= {"key_file": str(source.key_file), "key_id": self.key_id.hex()}
         kept = {"memory": held.memory, "device": held.device, "is_ending": held.is_ending}
         log_file = None if self.log_file is None else str(self.log_file)
-        given = asdict(self.options).items() - asdict(MountOptions()).items()  # an older release may lack a default
+        given = asdict(self.options).items() - asdict(MountOptions()).items()  # a rollback may lack a new option
         options = {name: value for name, value in sorted(given) if name not in _NOT_HANDED_OVER}
         known = {"path": self.path, "folder": str(self.mount_point), "options": options, "log": log_file}
         return json.dumps({"access": access, "held": kept, **known})

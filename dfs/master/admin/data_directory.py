@@ -101,7 +101,7 @@ def replace_state(state: MasterState, data_dir: Path, name: str, source: str = "
     with keep_stopped(data_dir):
         try:
             _write_draft(state, draft, name, source)
-            with keep_stopped(data_dir):  # a master of an earlier release may have created raft/lock in the meantime
+            with keep_stopped(data_dir):  # also lock a raft/lock that has appeared in the meantime
                 if presence.exists(directory):
                     names = (data_dir / f"{RAFT_DIRECTORY}.replaced.{number}" for number in count(1))
                     kept = directory.rename(next(path for path in names if not presence.exists(path)))

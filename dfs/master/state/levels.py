@@ -11,7 +11,7 @@ dfs/master/state/old_formats/level1_errors.py.
 
 from typing import Final
 
-LEVEL_FIRST: Final = 1  # assumed for a node that reports no level
+LEVEL_FIRST: Final = 1  # that of an empty state, and of the first release
 LEVEL_WRITERS: Final = 2  # chunk handles identify their writer, so that an abandoned upload can be collected
 LEVEL_NAMES: Final = 2  # a directory cannot be moved, copied or restored so that a path below it exceeds the limits
 LEVEL_IMPORTS: Final = 2  # the state records whether it was created by an import

@@ -7,9 +7,8 @@ What a program reads consists of these layers, from the bottom:
 - `dirty`: ranges written since then.
 - `appended`: O_APPEND data.
 
-`new` holds the mtime that is queued behind dirty data, or `ONLY_CTIME`. A daemon of an earlier release may also have
-queued a mode and an owner. `is_dirty` decides whether the file needs a commit. `has_changes` decides what programs see:
-a file with only a queued ctime behaves like a clean one.
+`new` holds the mtime that is queued behind dirty data, or `ONLY_CTIME`. `is_dirty` decides whether the file needs a
+commit. `has_changes` decides what programs see: a file with only a queued ctime behaves like a clean one.
 """
 
 import stat

@@ -148,8 +148,6 @@ class AttributeRequests:
         value = (node.acls if name in _ACLS else self._names.xattrs(node)).get(name)
         if value is None or (name == PORTABLE_XATTR and self._hides_metadata(header)):
             raise os_error(errno.ENODATA)
-        if name == acl.ACCESS:  # a chmod that an earlier release has queued changes the mask
-            value = acl.with_mode(value, self._names.current(node).mode)
         return _sized(value, size)
 
     def _list_xattrs(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:

@@ -261,8 +261,7 @@ class LockRequests:
         return node.may_be_locked or node.is_in_snapshot
 
     def _orphans(self, node: Node) -> set[Owner]:
-        """Return the owners that an earlier daemon left on a file, if its last handle is being released. Earlier
-        releases did not record which handle holds an OFD lock."""
+        """Return the owners that the previous daemon left on a file, if its last handle is being released."""
         if (content := self._contents.get(node)) is None or content.user_count > 1:
             return set()
         if (list_inherited := self._list_inherited) is not None:

@@ -40,7 +40,6 @@ from dfs.net.parts import FileLock, FileStatus, NewAttributes
 from dfs.runtime.clock import Deadline
 
 OPEN_EXTENTS: Final = 64  # extents located with a file's status, unless the range being read has more
-INODES_MAX: Final = 20_000_000  # the capacity to report if the masters do not tell theirs
 
 
 def status_of(reader: DfsFile) -> FileStatus:
@@ -233,8 +232,8 @@ class MountClient:
         replication = max(1, status.replication)
         capacity, room_left = room(server for server in status.servers if server.state != "dead")
         size, free_size = capacity // replication, room_left // replication
-        inodes = status.space.inode_limit or INODES_MAX
-        free_inodes = inodes - (status.space.inode_count or status.space.file_count + status.space.directory_count)
+        inodes = status.space.inode_limit
+        free_inodes = inodes - status.space.inode_count
         with contextlib.suppress(*GONE):  # no quota is known for a released file
             for quota in self._quotas.effective(path):
                 if quota.stored_size:

@@ -85,8 +85,7 @@ def is_known(type_code: int) -> bool:
 def unknown(type_code: int) -> Unsupported:
     """Return the error for a request of an unknown type.
 
-    The connection stays open, so a newer client can fall back to an older request and can distinguish an older node
-    from a failed one.
+    The connection stays open, so the client can distinguish a node of another release from a failed one.
     """
     return Unsupported(
         f"the node does not support message type {type_code:#06x} because it runs a different release; upgrade the "

@@ -338,7 +338,7 @@ class Journal:
             self.vote_sequence = self.sequence
 
     def raise_format(self) -> None:
-        """Switch the journal to format 2, so that older versions of dfs, which would misread it, refuse to start."""
+        """Switch the journal to format 2, so that dfs 0.1.0, which would misread it, refuses to start."""
         if self.format != FORMAT_NEWEST:
             self.format = FORMAT_NEWEST
             self._put(Kind.VOTE, self.term, 0, (self.vote or "").encode())
