@@ -69,7 +69,6 @@ class Content:
         self._located_s = time.monotonic()
         self.is_failure_reported = False  # a program got the error of a commit, and nothing was written since
         self._granted_size = 0  # up to which the file may grow without a check of its quotas
-        self._is_rewrite = False  # a program has emptied it; see dfs.mount.data.refusals
         # Maintained by `OpenFiles`
         self.user_count = 0
         self.last_writer = 0, UNKNOWN  # the handle and the session of the last write that this daemon has received
@@ -101,7 +100,6 @@ class Content:
         state, layers = found.state, self._layers
         self._prepare_changes().resume(state)
         self.resume_writers(state.writers)
-        self._is_rewrite = state.emptied is not None
         layers.base, layers.new, layers.frozen, layers.dirty = state.status, state.new, found.frozen, found.dirty
         layers.mtime_ns = state.mtime_us * 1000 + state.mtime_rest_ns
         appended, last = layers.appended, found.records[-1]
@@ -445,7 +443,7 @@ class Content:
             commit.settle()
         if commit.history.empty_revision and not layers.has_ranges:
             self._update_before_write()
-        is_first_overwrite = not (is_mapped or self._is_rewrite or layers.has_ranges) and offset < layers.base.size
+        is_first_overwrite = not (is_mapped or layers.has_ranges) and offset < layers.base.size
         if is_first_overwrite and self._services.memory.is_scarce:  # in a versioned directory, it needs room
             self._services.refusals.check_rewrite(self.node)
         self._make_room(0 if is_mapped else offset + len(data))
@@ -491,12 +489,19 @@ class Content:
             self._refuse_for_memory()
 
     def _check_quotas(self, size: int) -> None:
-        """Raise `QuotaExceeded` if the file must not grow to this size."""
-        layers, refusals = self._layers, self._services.refusals
-        if size <= layers.size or (size <= self._granted_size and not self.has_failed):
+        """Raise `QuotaExceeded` if the file must not grow to this size. That also cancels a rewrite."""
+        if size <= self._layers.size or (size <= self._granted_size and not self.has_failed):
             return
+        try:
+            self._check_growth(size)
+        except QuotaExceeded as error:
+            self._prepare_changes().cancel_rewrite(error)
+            raise
+
+    def _check_growth(self, size: int) -> None:
+        layers, refusals = self._layers, self._services.refusals
         growth = self._growth(size)
-        if growth <= 0 or not refusals.is_check_due(self.node, growth, is_rewrite=self._is_rewrite):
+        if growth <= 0 or not refusals.is_check_due(self.node, growth):
             return
         # The masters may already count the data of a running commit, so the growth is exact only between commits.
         was_committing = layers.frozen is not None or bool(layers.appended.sending_size)
@@ -564,7 +569,6 @@ class Content:
         may_commit = is_immediate or hidden is not None
         with commit.truncating(size, layout, is_immediate=may_commit):
             self.require_usable()
-            had_data = layers.size > 0
             saved = commit.savepoint() if (may_commit or size < layers.dirty.kept) and not is_resent else None
             is_delayed = not size and layout is not None and self._start_from(layout, commit)
             first = layers.frozen or layers.dirty
@@ -576,7 +580,6 @@ class Content:
             may_merge = self.is_late and not (commit.is_in_flight or commit.history.is_guarded)
             if may_merge and size > layers.dirty.size and self._services.has_writers(self.node):
                 commit.record_write()
-            self._is_rewrite |= not size and (had_data or layers.base.size > 0)
             layers.truncate(size, draft)
         hidden = None if is_delayed else hidden
         if is_due or is_immediate or hidden is not None:

@@ -1,10 +1,10 @@
-"""Limits the data that a mount accepts for a full quota. It must do so early, as it never discards accepted data.
+"""Limits the data that a mount accepts for a full quota. It must do so early, as it retries a failed commit forever.
 
 1. A write that the quota would refuse at the commit fails at once. Each check is a request, so a file may grow by
    `UNCHECKED_SIZE` without one, unless its quota is known to be full.
 2. After such a write, a nearly full quota takes no new files until it has more room. They would all stay empty.
-3. A *rewrite* replaces stored bytes. It is accepted or refused before its truncation, because a failed write would
-   leave the file empty. Its size is unknown then, so the limit is the number of files that wait for the quota.
+3. A *rewrite* replaces stored bytes. If rule 1 refuses one of its writes, it is cancelled and the file stays as it was.
+   In a versioned directory, only the commit shows whether it fits, so the number of files that wait is limited too.
 
 Once failed commits hold half of the memory, these limits shrink, so that many full quotas cannot use up the rest.
 
@@ -98,12 +98,10 @@ class Refusals:
         """Return whether the quota of a file, or the cluster, was full when last seen."""
         return bool(self._full_above(node)) or "" in tuple(self._waiting.values())
 
-    def is_check_due(self, node: Node, growth: int, *, is_rewrite: bool) -> bool:
+    def is_check_due(self, node: Node, growth: int) -> bool:
         """Return whether a file needs `check_growth` before it has `growth` uncommitted bytes beyond its end."""
-        is_scarce = self._memory.is_scarce
-        if is_rewrite:
-            return is_scarce and growth > UNCHECKED_SIZE
-        return growth > (UNCHECKED_SIZE_MIN if is_scarce else UNCHECKED_SIZE) or bool(self._full_above(node))
+        unchecked_size = UNCHECKED_SIZE_MIN if self._memory.is_scarce else UNCHECKED_SIZE
+        return growth > unchecked_size or bool(self._full_above(node))
 
     def check_growth(self, node: Node, growth: int, replication: int) -> int:
         """Raise `QuotaExceeded` unless a file can grow by `growth` bytes. Return how many more need no check."""

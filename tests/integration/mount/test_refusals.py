@@ -9,6 +9,7 @@ from itertools import count
 import pytest
 
 from dfs import errors
+from dfs.client import VersioningState
 from dfs.mount.data import refusals
 from dfs.mount.device import STORED
 from dfs.mount.fuse import protocol as k
@@ -188,17 +189,40 @@ def test_many_full_quotas_leave_room_for_another_user(mount, other):
     assert mount.calls["CommitFile"] + mount.calls["WriteRange"] == 1
 
 
-@pytest.mark.parametrize("size", [ROOM + 5000, 5 * UNCHECKED])
-def test_a_save_that_exceeds_a_full_quota_keeps_both_contents(mount, other, size):
-    home = Home(mount, other, room=10)
-    home.overfill()
-    for _ in range(2):
+@both_modes
+@pytest.mark.parametrize("room", [10, ROOM])
+@pytest.mark.parametrize("is_known", [True, False])
+def test_a_save_that_exceeds_a_quota_fails_at_a_write_and_changes_nothing(mount, other, room, is_known):
+    home = Home(mount, other, room)
+    if is_known:
         with pytest.raises(errors.QuotaExceeded):
-            home.save("old0", size)
-        assert home.stored("old0") == OLD
+            home.copy("waiting", ROOM + 1)
+    for _ in range(2):
+        handle = home.open("old0", os.O_WRONLY | os.O_TRUNC)
+        accepted = 0
+        for offset in range(0, 5 * UNCHECKED, 5000):  # like a program that ignores errors
+            with suppress(errors.QuotaExceeded):
+                mount.write(handle, b"n" * 5000, offset)
+                accepted += 5000
+        with pytest.raises(errors.QuotaExceeded):
+            mount.close(handle)
+        assert accepted == (room // 5000 * 5000 if is_known else UNCHECKED)
+        is_known = True
     other.quotas.clear(home.path)
     mount.ask(k.GetXattr(STORED, 128))
-    assert home.stored("old0") == b"n" * size
+    assert home.stored("old0") == OLD
+    home.save("old0", ROOM)
+    assert home.stored("old0") == b"n" * ROOM
+
+
+def test_a_save_that_fails_only_at_close_keeps_both_contents(mount, other):
+    home = Home(mount, other, room=10)
+    with pytest.raises(errors.QuotaExceeded):
+        home.save("old0", ROOM)
+    assert home.stored("old0") == OLD
+    other.quotas.clear(home.path)
+    mount.ask(k.GetXattr(STORED, 128))
+    assert home.stored("old0") == b"n" * ROOM
 
 
 def test_a_slow_save_into_a_full_quota_keeps_the_old_content(mount, other, monkeypatch):
@@ -227,16 +251,17 @@ def test_a_refused_copy_within_the_mount_does_not_empty_its_target(mount, other)
 @pytest.mark.parametrize("remedy", ["raise", "delete a waiting file"])
 def test_few_saves_wait_for_one_quota_and_further_ones_fail_before_they_truncate(mount, other, remedy):
     home = Home(mount, other, room=10, old_count=5)
+    other.versioning.set(home.path, VersioningState.ENABLED)  # the old version takes the room that the truncation frees
     for number in range(3):
         with pytest.raises(errors.QuotaExceeded):
-            home.save(f"old{number}", ROOM)
+            home.save(f"old{number}", len(OLD))
     with pytest.raises(errors.QuotaExceeded):
         home.open("old3", os.O_WRONLY | os.O_TRUNC)
     node = k.node_of(mount.ask(k.Lookup("old3"), home.node))
     with pytest.raises(errors.QuotaExceeded):
         mount.ask(resize(handle := home.open("old3"), 0), node)
-    home.fill(handle, 10)  # an overwrite needs no room
-    assert home.stored("old3") == b"n" * 10 + OLD[10:]
+    mount.close(handle)
+    assert home.stored("old3") == OLD
     mount.ask(resize(handle := home.open("old3", os.O_WRONLY | os.O_NONBLOCK), 0), node)  # as `truncate -s 0` does
     mount.close(handle)
     assert home.stored("old3") == b""
@@ -244,8 +269,19 @@ def test_few_saves_wait_for_one_quota_and_further_ones_fail_before_they_truncate
         home.limit(10 * ROOM)
     else:
         mount.ask(k.Unlink("old0"), home.node)
-    home.save("old4", 50)
-    assert home.stored("old4") == b"n" * 50
+    home.save("old4", 0)
+    assert home.stored("old4") == b""
+
+
+def test_an_overwrite_is_refused_for_waiting_files_only_while_memory_is_scarce(mount, other, monkeypatch):
+    monkeypatch.setattr(refusals, "WAITING_FILES_MAX", 1)
+    home = Home(mount, other, room=10)
+    home.overfill()
+    home.fill(home.open("old0"), 10)
+    assert home.stored("old0") == b"n" * 10 + OLD[10:]
+    monkeypatch.setattr("dfs.mount.data.memory.Memory.is_scarce", True)
+    with pytest.raises(errors.QuotaExceeded):
+        home.fill(home.open("old0"), 20)
 
 
 def refuse_commits(mount, patch, error):

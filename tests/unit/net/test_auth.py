@@ -13,11 +13,9 @@ from dfs.net.security.auth import (
     ClusterKey,
     Rights,
     check_token,
-    make_secret,
-    secret_mode_for,
     sign_token,
 )
-from dfs.net.security.secret_file import SECRET_SIZE_MAX
+from dfs.net.security.secret_file import SECRET_SIZE_MAX, make_secret, secret_mode_for
 from dfs.rules.ids import ChunkHandle
 
 KEY = ClusterKey.from_secret(b"s" * 32, "demo")
