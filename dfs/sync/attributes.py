@@ -44,7 +44,7 @@ class Preserve(NamedTuple):
     owners: bool = False
     groups: bool = False
     allowed_groups: Collection[int] | None = None  # the groups that the user may assign; None: all
-    inherits_group: bool = False  # see dfs.sync.shared_directories; `groups` is then False
+    inherits_group: bool = False  # see dfs.sync.shared_directories
     nanoseconds: bool = False  # the local file system stores nanoseconds, so they are compared
     xattrs: bool = False
     acls: bool = False
@@ -66,13 +66,14 @@ class Preserve(NamedTuple):
         is_internal = name.startswith(SOURCE_XATTR) or name == MOUNT_XATTR
         return self.xattrs and not is_internal and (self.is_privileged or name.startswith("user."))
 
-    def may_set_group(self, gid: int) -> bool:
-        return self.groups and (self.allowed_groups is None or gid in self.allowed_groups)
+    def leaves_group(self, uid: int, gid: int) -> bool:
+        """Whether the copy of an entry gets the group of its directory. Any but a user's private group was chosen."""
+        return self.inherits_group and gid == uid
 
-    def directory_mode(self, source_mode: int, target_mode: int) -> int:
-        """Return the permissions of an existing directory whose mode is copied."""
-        kept = target_mode & stat.S_ISGID if self.inherits_group else 0
-        return stat.S_IMODE(source_mode) | kept
+    def may_set_group(self, uid: int, gid: int) -> bool:
+        if self.leaves_group(uid, gid):
+            return False
+        return self.groups and (self.allowed_groups is None or gid in self.allowed_groups)
 
 
 class Update(NamedTuple):
@@ -132,11 +133,11 @@ def changes_for(source: Attributes, target: Attributes, preserve: Preserve) -> N
     if _sets_time(source, target, preserve):
         mtime_us, rest_ns = split_time(source.mtime_us * 1000 + source.mtime_rest_ns)
     uid = source.uid if preserve.owners else target.uid
-    gid = source.gid if preserve.may_set_group(source.gid) else target.gid
+    gid = source.gid if preserve.may_set_group(source.uid, source.gid) else target.gid
     is_owner_changed = (uid, gid) != (target.uid, target.gid)
     mode = stat.S_IMODE(source.mode if preserve.modes else target.mode)
-    if kind == stat.S_IFDIR and preserve.modes:
-        mode = preserve.directory_mode(source.mode, target.mode)
+    if kind == stat.S_IFDIR and preserve.leaves_group(source.uid, source.gid):
+        mode |= target.mode & stat.S_ISGID
     if kind == stat.S_IFREG and (uid, gid) != (source.uid, source.gid) and (preserve.modes or is_owner_changed):
         mode &= ~_SET_ID_BITS  # as `cp -p` does: the program would run as a different user or group
     # chown clears the set-id bits of a local file, so they are set again.

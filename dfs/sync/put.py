@@ -30,7 +30,7 @@ from dfs.rules.small_data import PACKED_FILE_SIZE_MAX
 from dfs.sync.patterns import Rules
 from dfs.sync.plan import EPOCH_MS
 from dfs.sync.resume.upload import upload_file
-from dfs.sync.shared_directories import attributes_without_group, inherits_group
+from dfs.sync.shared_directories import inherits_group, shared_attributes
 from dfs.sync.sources import has_true_size, opened_source, with_growing_hint
 from dfs.sync.transfer import FILE_ERRORS, Transfer
 from dfs.sync.walk import local_entries, make_root
@@ -77,7 +77,7 @@ def put_file(transfer: Transfer, source: Path, target: str, options: PutOptions,
         inherits = options.inherits_group
         if inherits is None:
             inherits = inherits_group(transfer.client, source.parent, paths.parent(target))
-        copied = attributes_without_group if inherits else attributes_of
+        copied = shared_attributes if inherits else attributes_of
         mtime_ms, attributes = max(EPOCH_MS, mtime_ns // 1_000_000), copied(local, mtime_ns)
     attributes = as_copy(attributes, local_mode(local), may_replace=options.force)
     with opened_source(source, local, is_growing=options.is_growing) as opened:
@@ -188,7 +188,7 @@ class _TreeUpload:
                 transfer.skipped()
                 transfer.skip_ahead(local.st_size)
             elif self._is_packable(local):
-                attributes = attributes_without_group(local) if options.inherits_group else None
+                attributes = shared_attributes(local) if options.inherits_group else None
                 yield PackItem(source, path, attributes=attributes)
             else:
                 self.put_individually(PackItem(source, path))

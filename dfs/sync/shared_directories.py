@@ -1,7 +1,8 @@
-"""Decide when an upload leaves groups to a setgid directory of the cluster, like `rsync --no-g --chmod=Dg+s`.
+"""Decide when an upload leaves groups to a setgid directory of the cluster.
 
-Copying the source's groups there would lock out the other members of the directory's group. Only the top directories
-count, so a backup stays exact whatever setgid directories it contains.
+Copying a user's private group there, whose number is the UID, would lock out the other members of the directory's
+group. Any other group was chosen, perhaps to keep those members out, and is copied. Only the top directories count, so
+a backup stays exact whatever setgid directories it contains.
 """
 
 import os
@@ -15,6 +16,7 @@ from dfs.client import DfsClient
 from dfs.client.calls.attributes import SET_IDS, attributes_of, mode_of_source
 from dfs.errors import AccessDenied, NotADirectory, NotFound
 from dfs.net.parts import NewAttributes
+from dfs.sync.attributes import Preserve
 
 
 def inherits_group(client: DfsClient, source: Path, target: str) -> bool:
@@ -33,6 +35,9 @@ def inherits_group(client: DfsClient, source: Path, target: str) -> bool:
         return False
 
 
-def attributes_without_group(local: os.stat_result, mtime_ns: int | None = None) -> NewAttributes:
-    """Like `attributes_of`, for a file that inherits its group. As with `cp -p`, it then loses setuid and setgid."""
-    return replace(attributes_of(local, mtime_ns), gid=None, mode=stat.S_IMODE(local.st_mode) & ~SET_IDS)
+def shared_attributes(local: os.stat_result, mtime_ns: int | None = None) -> NewAttributes:
+    """Like `attributes_of`, in a setgid directory. As with `cp -p`, a file with a new group loses its set-ID bits."""
+    attributes = attributes_of(local, mtime_ns)
+    if not Preserve(inherits_group=True).leaves_group(local.st_uid, local.st_gid):
+        return attributes
+    return replace(attributes, gid=None, mode=stat.S_IMODE(local.st_mode) & ~SET_IDS)

@@ -29,7 +29,7 @@ from dfs.sync.local_tree import time_ms
 from dfs.sync.plan import EPOCH_MS, Action, Entry, Step, Type
 from dfs.sync.resume.upload import upload_file
 from dfs.sync.same_size import set_remote_time
-from dfs.sync.shared_directories import attributes_without_group
+from dfs.sync.shared_directories import shared_attributes
 from dfs.sync.walk import make_root
 from dfs.sync.xattrs import UnchangedFile, initial_xattrs, local_names, set_remote_xattrs
 from dfs.system import presence
@@ -78,7 +78,7 @@ class Upload(Direction):
             source, attributes = self.local_path(step.path), None
             if self.options.preserve.inherits_group:
                 with contextlib.suppress(OSError):  # the upload reports it
-                    attributes = attributes_without_group(source.stat())
+                    attributes = shared_attributes(source.stat())
             yield PackItem(source, self.remote_path(step.path), attributes=attributes)
 
     def _needs_more(self, path: str) -> bool:
@@ -104,7 +104,7 @@ class Upload(Direction):
             xattrs = initial_xattrs(self.local_entry(path), preserve)
             new = replace(new, xattrs=xattrs, drops_xattrs=preserve.acls)
         uid, gid = status.st_uid if preserve.owners else None, status.st_gid
-        return replace(new, uid=uid, gid=gid if preserve.may_set_group(gid) else None)
+        return replace(new, uid=uid, gid=gid if preserve.may_set_group(status.st_uid, gid) else None)
 
     def _relative(self, item: PackItem) -> str:
         return item.path.removeprefix(self.remote).lstrip("/")
@@ -119,7 +119,7 @@ class Upload(Direction):
     def send(self, path: str, size: int) -> int:  # noqa: ARG002 - the file may have changed since it was listed
         source, target = self.local_path(path), self.remote_path(path)
         status = source.stat()
-        copied = attributes_without_group if self.options.preserve.inherits_group else attributes_of
+        copied = shared_attributes if self.options.preserve.inherits_group else attributes_of
         new, preserved = copied(status, self.client.stored_time_ns(status.st_mtime_ns)), self._preserved(path)
         new = replace(new, xattrs=preserved.xattrs, drops_xattrs=preserved.drops_xattrs)
         options: dict[str, Any] = {
@@ -183,7 +183,8 @@ class Upload(Direction):
         new = as_copy(new, mode, may_replace=False)
         made = self.client.make_directory(self.remote_path(path), parents=True, attributes=new)
         if mode and preserve.modes and made.mode & ~mode & 0o055 and not self.is_append_only:  # it existed
-            self.client.chmod(self.remote_path(path), preserve.directory_mode(mode, made.mode))
+            kept = made.mode & stat.S_ISGID if preserve.inherits_group else 0  # the attribute pass decides
+            self.client.chmod(self.remote_path(path), stat.S_IMODE(mode) | kept)
         return True
 
     def remove(self, path: str, old: Entry, *, is_part: bool) -> None:

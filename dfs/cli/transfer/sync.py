@@ -157,7 +157,7 @@ def sync_command(cli: Cli, /, paths: tuple[str, ...], rules: Rules, as_json: boo
         is_checked = plan_options.deletes and not plan_options.is_forced
         preserve = _preserve(flags, is_restricted=is_upload and run.client.access.uses_key)
         if is_upload and not flags["group"] and inherits_group(run.client, local, remote):
-            preserve = preserve._replace(groups=False, inherits_group=True)
+            preserve = preserve._replace(inherits_group=True)
         options = RunOptions(
             preserve=preserve,
             is_dry=is_dry,

@@ -15,7 +15,7 @@ from tests.support.in_process.commands import Dfs
 
 pytestmark = [pytest.mark.long, pytest.mark.skipif(effective_user_id() != 0, reason="only root can set any owner")]
 
-ALICE, LAB = 2001, 5000
+ALICE, STAFF, LAB = 2001, 3000, 5000
 TIME_NS = 1_234_567_890_123_456_789
 DIRECTORIES = {"run": 0o770, "run/data": 0o770, "run/empty": 0o750, "run/private": 0o700}
 FILES = {"run/data/small": 1, "run/data/large": PACKED_FILE_SIZE_MAX + 1, "run/private/notes": 1}
@@ -104,6 +104,18 @@ def test_a_setgid_source_keeps_its_groups(admin, command):
     Path("run").chmod(0o2770)
     Dfs(admin)(*command.split())
     assert {admin.stat(f"/lab/{name}").gid for name in FILES} == {ALICE}
+
+
+@pytest.mark.parametrize("command", ["sync -a run dfs:/lab/run", "sync run dfs:/lab/run", "put --preserve -r run /lab"])
+def test_a_chosen_group_is_not_replaced(admin, command):
+    for name in ("run/private", *FILES):
+        os.chown(name, ALICE, STAFF)
+    Dfs(admin)(*command.split())
+    assert {admin.stat(f"/lab/{name}").gid for name in FILES} == {STAFF}
+    assert admin.stat("/lab/run").gid == LAB
+    if "-a" in command:
+        private = admin.stat("/lab/run/private")
+        assert (private.gid, stat.S_IMODE(private.mode)) == (STAFF, 0o700)
 
 
 def test_the_group_option_makes_an_exact_backup_that_later_syncs_keep(admin):
