@@ -116,7 +116,6 @@ class Commit:
         self.losses: tuple[DfsError, ...] = ()  # discarded changes and uncertain appends; reported once per handle
         self._backoff = 1
         self._is_over_quota = False  # that is why the last attempt failed
-        self._refusal = ""  # why a quota has cancelled the rewrite
         self.state = State.NORMAL
         self.history = NO_HISTORY
         is_new = node.created_s is not None and not layers.base.size
@@ -591,7 +590,7 @@ class Commit:
 
     def require_usable(self) -> None:
         if self.state is State.STALE:
-            raise QuotaExceeded(self._refusal) if self._refusal else lost_error(self._node.shown_path)
+            raise lost_error(self._node.shown_path)
 
     def check_lost(self) -> None:
         """Make the file stale if its base is lost. Its changes would otherwise mix with the restored content."""
@@ -601,18 +600,17 @@ class Commit:
     def cancel_rewrite(self, refusal: QuotaExceeded) -> None:
         """Keep the stored content if its truncation is uncommitted, because only a part of the new one would follow.
 
-        That part is dropped. No `close` or `fsync` has succeeded for it, and all later calls of the handles fail.
+        That part is dropped. No `close` or `fsync` has succeeded for it, and all later calls of its writers fail.
         """
         with self.lock:
             with self._layers.lock:
                 may_be_stored = self.is_in_flight or self.history.is_uncertain
                 if self.history.emptied is None or self.state is State.LATE or may_be_stored:
                     return
-                self._refusal = refusal.message
-                self._enter(State.STALE)
-                self.discard()
-                self._reader.file = None
-            self._services.on_stale(self._node)
+            self._services.on_cancelled(self._node, refusal)
+            with self._layers.lock:
+                self.fail_changes(refusal)
+        self._services.on_new_content(self._node)
 
     def _set_aside(self) -> None:
         """Save a copy of the changes, and become stale."""

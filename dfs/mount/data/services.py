@@ -5,6 +5,7 @@ from concurrent.futures import Executor
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Protocol
 
+from dfs.errors import DfsError
 from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.data.abandoned import AbandonedFiles
 from dfs.mount.data.appenders import Appenders
@@ -45,6 +46,8 @@ class Services:
     chunk_size: int
     on_stale: Callable[[Node], None]  # a restore has lost the revision of the node's open file
     on_new_attributes: Callable[[Node], object]  # a commit has changed them without the kernel's knowledge
+    on_new_content: Callable[[Node], None]  # the kernel's pages and size are wrong
+    on_cancelled: Callable[[Node, DfsError], None]  # a rewrite is about to be dropped for this error
     has_writers: Callable[[Node], bool]
     is_writer_running: Callable[[Node], bool]
     pods: Pods

@@ -71,6 +71,7 @@ class OpenFile:
         "losses_reported",
         "node",
         "opener_pid",
+        "refusal",
         "revision",
         "slot",
     )
@@ -80,6 +81,7 @@ class OpenFile:
         self.content = content
         self.draft = draft
         self.opener_pid = 0  # 0 if an earlier daemon opened the file
+        self.refusal = ""  # why a quota has cancelled its rewrite; all its calls then fail
         self.slot = slot  # of its record in the handover state
         self.revision = revision  # of the page cache once the kernel has processed the reply to OPEN; then NO_REVISION
         self.is_writable = flags & os.O_ACCMODE != os.O_RDONLY
@@ -159,6 +161,7 @@ class OpenFiles:
         self.abandoned = AbandonedFiles(handover, nodes)
         self.copies = Copies(client, nodes, handover, memory, chunk_size)
         self.refusals = Refusals(client, memory, self._retry)
+        self._pages = PageFollower(nodes.freshness, notify)
         self._services = Services(
             client,
             nodes,
@@ -171,13 +174,14 @@ class OpenFiles:
             chunk_size,
             self._detach,
             on_new_attributes=lambda node: notify(k.invalidate_inode(node.id, with_pages=False)),
+            on_new_content=self._pages.drop,
+            on_cancelled=self._fail_rewriters,
             has_writers=lambda node: (content := contents.get(node)) is not None and bool(self._writers(content)),
             pods=pods,
             refusals=self.refusals,
             is_writer_running=self._is_writer_running,
         )
         self._metadata = names.metadata
-        self._pages = PageFollower(nodes.freshness, notify)
         self._lock = threading.Lock()  # guards `_contents` and the user counts
         self._files: dict[int, OpenFile] = {}
         self._retrying: set[Content] = set()  # closed files that are still dirty; each counts as one user
@@ -500,6 +504,16 @@ class OpenFiles:
             node.cached_revision = node.kernel_revision = node.committed_revision = NO_REVISION
         self._pages.drop(node)
 
+    def _fail_rewriters(self, node: Node, error: errors.DfsError) -> None:
+        """End the handles that write at offsets, because their next writes would mix with the old content."""
+        with self._lock:
+            content = self._contents[node]
+            for handle, file in self._writers(content).items():
+                if not file.is_appending:
+                    file.refusal = error.message
+                    note = HandleNote(node.id, os.O_RDWR, content.status, is_stale=True)
+                    file.slot = self._handover.save_handle(handle, 0, note, file.slot)
+
     def _open_reader(self, node: Node) -> DfsFile:
         asked_s, reader = time.monotonic(), self._client.open_range(node.path, range(0))
         if reader.status.inode != node.inode:
@@ -661,6 +675,8 @@ class OpenFiles:
         file = self._files.get(handle)
         if file is None:
             raise os_error(errno.EBADF)
+        if file.refusal:
+            raise errors.QuotaExceeded(file.refusal)
         if file.revision != NO_REVISION:
             self._confirm_pages(handle)
         return file

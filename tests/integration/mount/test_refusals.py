@@ -215,6 +215,18 @@ def test_a_save_that_exceeds_a_quota_fails_at_a_write_and_changes_nothing(mount,
     assert home.stored("old0") == b"n" * ROOM
 
 
+def test_a_cancelled_rewrite_leaves_readers_and_appenders_working(mount, other):
+    home = Home(mount, other)
+    reader, appender = home.open("old0", os.O_RDONLY), home.open("old0", os.O_WRONLY | os.O_APPEND)
+    with pytest.raises(errors.QuotaExceeded):
+        home.save("old0", 5 * UNCHECKED)
+    assert bytes(mount.ask(k.Read(reader, 0, 1000))) == OLD
+    mount.write(appender, b"line", len(OLD))
+    with pytest.raises(errors.QuotaExceeded):  # each writer learns of the cancellation once
+        mount.close(appender)
+    assert home.stored("old0") == OLD + b"line"
+
+
 def test_a_save_that_fails_only_at_close_keeps_both_contents(mount, other):
     home = Home(mount, other, room=10)
     with pytest.raises(errors.QuotaExceeded):
