@@ -25,7 +25,6 @@ from tests.support.sample_messages import sample
 
 ROOT = Path(__file__).parents[3]
 GOLDEN = ROOT / "tests" / "data" / "golden_frames.txt"
-GOLDEN_LEVEL_2 = GOLDEN.with_name("golden_frames_level2.txt")
 DOCUMENT = ROOT / "docs" / "internals" / "wire-protocol.md"
 KEY = ClusterKey.from_secret(b"golden secret of thirty-two bytes", "demo")
 REQUEST_ID = 0x0102030405060708
@@ -37,7 +36,6 @@ RANGES = {
     0x03: "Chunk server to leader",
     0x04: "To a chunk server",
     0x07: "Backups, compaction, trees, keys, objects and delegations",
-    0x08: "In the replicated log only; rejected at every port",
     0x0A: "Recovery, disks and time",
     0x0B: "Gateways",
     0x0C: "Snapshot diffs and mirrors",
@@ -83,8 +81,8 @@ def golden_now() -> dict[str, str]:
     return {name: data.hex() for name, data in named.items()}
 
 
-def golden_kept(path: Path = GOLDEN) -> dict[str, str]:
-    return dict(line.split() for line in path.read_text().splitlines() if not line.startswith("#"))
+def golden_kept() -> dict[str, str]:
+    return dict(line.split() for line in GOLDEN.read_text().splitlines() if not line.startswith("#"))
 
 
 def test_encoding_matches_the_golden_bytes() -> None:
@@ -100,22 +98,6 @@ def test_golden_frame_decodes_to_its_sample(cls: type[Message]) -> None:
     assert (head.type_code, head.request_id, head.timeout_ms) == (cls.type_code, REQUEST_ID, TIMEOUT_MS)
     head.check_header(data[PREFIX_SIZE:])
     assert decode(head.type_code, data[PREFIX_SIZE:]) == sample(cls)
-
-
-def extends(new: object, old: object) -> bool:
-    """Return whether a decoded msgpack value equals `old`, apart from additional trailing array elements."""
-    if isinstance(new, list) and isinstance(old, list):
-        return len(new) >= len(old) and all(map(extends, new, old, strict=False))
-    return new == old
-
-
-@pytest.mark.parametrize("name", golden_kept(GOLDEN_LEVEL_2))
-def test_level_2_frame_decodes_with_all_its_values(name: str) -> None:
-    data = bytes.fromhex(golden_kept(GOLDEN_LEVEL_2)[name])
-    head, header = decode_prefix(data[:PREFIX_SIZE]), data[PREFIX_SIZE:]
-    value = decode(head.type_code, header)
-    assert name == f"0x{value.type_code:04x}-{type(value).__name__}"
-    assert extends(msgspec.msgpack.decode(encode(value)), msgspec.msgpack.decode(header))
 
 
 def test_handshake_messages_have_the_documented_sizes() -> None:
@@ -157,6 +139,8 @@ def message_tables() -> str:
     lines: list[str] = []
     block = -1
     for cls in types():
+        if cls.__module__ == _commands.__name__:  # only in the replicated log
+            continue
         if cls.type_code >> 8 != block:
             block = cls.type_code >> 8
             lines += ["", f"### {RANGES[block]}", "", "| number | message | fields |", "| --- | --- | --- |"]
@@ -178,12 +162,7 @@ def example() -> str:
     return f"    {parts}"
 
 
-def retired_table() -> str:
-    rows = [f"| {code:#06x} | `{name}` |" for code, name in sorted(base.RETIRED.items())]
-    return "\n".join(["| number | message |", "| --- | --- |", *rows])
-
-
-GENERATED = {"messages": message_tables, "retired": retired_table, "pieces": piece_table, "example": example}
+GENERATED = {"messages": message_tables, "pieces": piece_table, "example": example}
 
 
 def written(name: str, text: str) -> str:
