@@ -704,6 +704,8 @@ class Commit:
         if not self.history.tried_size:
             frozen.min_size = math.inf  # only a truncation after the first attempt matters
         before, own = self.history, self._calls.last_status
+        if own is not None and self._layers.dirty.kept < frozen.size:  # a truncation has arrived during the commit
+            own, is_certain = None, False
         self.history = before._replace(
             tried_size=max(before.tried_size, frozen.size), is_uncertain=before.is_uncertain or not is_certain
         )

@@ -4,7 +4,7 @@ The histories have no locks and no concurrent calls.
 """
 
 import os
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from itertools import count
 from random import Random
 from typing import NamedTuple
@@ -74,6 +74,11 @@ class Program:
             case _:
                 raise ValueError(kind)
 
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether a quota has cancelled a rewrite, after which the program must open the file again."""
+        return any(self.server.filesystem._files.find(handle).refusal for handle in self._writers)
+
     def _open(self, flags):
         self.server.filesystem._files._require_size = lambda *_: None  # there is no kernel to retry the open
         return int.from_bytes(self.server.ask(k.Open(flags), self._node)[:8], "little")
@@ -103,6 +108,7 @@ class History:
         client.put(old, "/history/f")
         self._first, self._second = Program(cluster, "history"), Program(cluster, "history")
         self._allowed = {old}  # several, because a failed call may have taken effect
+        self._synced = {old}  # all that were allowed since the last successful fsync
         self._fault = ""
 
     def close(self) -> None:
@@ -121,6 +127,7 @@ class History:
         """Make a call in the first program, and return whether it succeeded. It may fail only during a fault."""
         print("first:", call)
         after = set(map(call.applied_to, self._allowed))
+        self._synced |= self._allowed
         try:
             self._first.run(call)
         except FAILURES as error:
@@ -128,9 +135,22 @@ class History:
                 raise
             print("  failed:", error)
             self._allowed |= after
+            if self._first.is_cancelled:
+                self._check_cancellation()
             return False
         self._allowed = after
+        if call.kind == "fsync":
+            self._synced = set()
         return True
+
+    def _check_cancellation(self) -> None:
+        """The file must have old content, and nothing that was synced may be lost."""
+        assert self._fault == "quota"
+        assert b"" in self._synced, "no program has emptied the file"
+        with suppress(*FAILURES):
+            self._first.run(Call("close"))
+        self._allowed = self._synced - {b""}
+        self.check()
 
     def run_elsewhere(self, call: Call) -> None:
         """Let the second program open the file, make a call and close the file."""
