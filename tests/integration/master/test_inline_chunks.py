@@ -98,9 +98,10 @@ def test_replica_lost_during_a_move_is_not_counted(
     cluster: MemoryCluster, client: DfsClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client.put(io.BytesIO(SMALL), "/a", replication=1)
-    master, store = cluster.master("m1"), InlineChunks._store
+    master, store, losers = cluster.master("m1"), InlineChunks._store, set()
 
     async def store_and_lose(chunks: InlineChunks, server: Any, handles: Any, failed: Any) -> Any:
+        losers.add(server.server_id)
         stored = await store(chunks, server, handles, failed)
         (holder,) = (known for known in cluster.chunk_servers if known.store.server_id == server.server_id)
         lost = tuple(chunk.handle for chunk in stored if holder.store.delete(chunk.handle))
@@ -117,7 +118,7 @@ def test_replica_lost_during_a_move_is_not_counted(
         patch.setattr(InlineChunks, "_store", store_and_lose)
         assert cluster.run(master.inline.move(handles)) == 0
     assert read(client, "/a") == SMALL
-    assert cluster.run(master.inline.move(handles)) == 1
+    assert cluster.run(master.inline._move_group(1, handles, losers)) == 1
     assert (held(cluster), stored_count(cluster)) == (0, 1)
     assert read(client, "/a") == SMALL
 
