@@ -82,8 +82,8 @@ def _actor(setup: Setup, number: int) -> Iterator[tuple[Actor, Losses]]:
             return KeyFile.load(key).key != KeyFile.load(Path(first_key)).key
 
         def credentials() -> Credentials:
-            """A rotation ends the chosen secret."""
-            is_chosen = "chosen credentials" in configuration.features and number % 2 and not is_rotated()
+            """A rotation ends the chosen secret. The final check starts too late to notice one."""
+            is_chosen = "chosen credentials" in configuration.features and number in (1, 3) and not is_rotated()
             return chosen_credentials(key) if is_chosen else s3_credentials(KeyFile.load(key))
 
         def renew_key() -> None:
