@@ -83,7 +83,8 @@ def _actor(setup: Setup, number: int) -> Iterator[tuple[Actor, Losses]]:
 
         def credentials() -> Credentials:
             """A rotation ends the chosen secret. The final check starts too late to notice one."""
-            is_chosen = "chosen credentials" in configuration.features and number in (1, 3) and not is_rotated()
+            may_choose = "chosen credentials" in configuration.features and number != INSPECTOR
+            is_chosen = may_choose and number % 2 and not is_rotated()
             return chosen_credentials(key) if is_chosen else s3_credentials(KeyFile.load(key))
 
         def renew_key() -> None:
