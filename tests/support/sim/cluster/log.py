@@ -40,7 +40,7 @@ class Replication:
         self.term = self.start_count = 0
         self.elected_s = cluster.now
         self.state = image.load()  # that of the last leader, which has applied every entry
-        self._uncertain: list[bytes] = []  # proposed by the last leader, and not known to be committed
+        self.uncertain: list[bytes] = []  # proposed by the last leader, and not known to be committed
         self._is_electing = False
 
     @property
@@ -67,7 +67,7 @@ class Replication:
 
     def _depose(self, leader: SimLog) -> None:
         commands = [command for command, _ in leader.pending if command is not None]
-        self._uncertain, self.leader = commands[: self._cluster.rng.randint(0, len(commands))], None
+        self.uncertain, self.leader = commands[: self._cluster.rng.randint(0, len(commands))], None
 
     def _time_out(self) -> None:
         self._is_electing = False
@@ -84,8 +84,8 @@ class Replication:
         log.node.machine.run(log.catch_up)
         self.leader, self.state = log, log.state
         self._cluster.oracle.files.check(self, "after an election")
-        while self._uncertain:
-            log.node.machine.run(self.commit, self._uncertain.pop(0))
+        while self.uncertain:
+            log.node.machine.run(self.commit, self.uncertain.pop(0))
         log.node.machine.run(log.lead)
 
     def commit(self, entry: bytes) -> Any:

@@ -109,6 +109,7 @@ class Recovery:
             if level < levels.LEVEL_HISTORY:
                 server.disk.mark = None
         await self._stop_masters()
+        replication.uncertain.clear()  # these were proposed at the newer level
         logged, replication.entries, replication.state = replication.entries, [], MasterState()
         for now_ms, command in map(commands.decode_command, logged):
             if LEVELS_OF_COMMANDS.get(type(command), levels.LEVEL_FIRST) <= level:
