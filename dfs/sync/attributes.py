@@ -36,6 +36,11 @@ class Attributes(NamedTuple):
     size: int = 0
 
 
+def is_private_group(uid: int, gid: int) -> bool:
+    """Return whether a group is that of one user alone, which by convention has the number of the user."""
+    return gid == uid
+
+
 class Preserve(NamedTuple):
     """The attributes to copy to the target."""
 
@@ -68,7 +73,7 @@ class Preserve(NamedTuple):
 
     def leaves_group(self, uid: int, gid: int) -> bool:
         """Whether the copy of an entry gets the group of its directory. Any but a user's private group was chosen."""
-        return self.inherits_group and gid == uid
+        return self.inherits_group and is_private_group(uid, gid)
 
     def may_set_group(self, uid: int, gid: int) -> bool:
         if self.leaves_group(uid, gid):

@@ -16,7 +16,7 @@ from dfs.client import DfsClient
 from dfs.client.calls.attributes import SET_IDS, attributes_of, mode_of_source
 from dfs.errors import AccessDenied, NotADirectory, NotFound
 from dfs.net.parts import NewAttributes
-from dfs.sync.attributes import Preserve
+from dfs.sync.attributes import is_private_group
 
 
 def inherits_group(client: DfsClient, source: Path, target: str) -> bool:
@@ -38,6 +38,6 @@ def inherits_group(client: DfsClient, source: Path, target: str) -> bool:
 def shared_attributes(local: os.stat_result, mtime_ns: int | None = None) -> NewAttributes:
     """Like `attributes_of`, in a setgid directory. As with `cp -p`, a file with a new group loses its set-ID bits."""
     attributes = attributes_of(local, mtime_ns)
-    if not Preserve(inherits_group=True).leaves_group(local.st_uid, local.st_gid):
+    if not is_private_group(local.st_uid, local.st_gid):
         return attributes
     return replace(attributes, gid=None, mode=stat.S_IMODE(local.st_mode) & ~SET_IDS)
