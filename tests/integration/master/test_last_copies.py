@@ -25,6 +25,8 @@ def test_damage_is_told_from_loss_and_repaired_block_by_block() -> None:
 
         def is_salvaged() -> bool:
             status = client.cluster_status()
+            if not status.healing.copied_count:  # the counts below also match while only one chunk is reported
+                return False
             counts = [server.disks[0].quarantined_count for server in status.servers]
             return (counts, status.healing.damaged_count, status.healing.salvage_count) == ([1, 1], 1, 1)
 
