@@ -10,7 +10,6 @@ from typing import Final
 
 from dfs.client import ClusterAccess, DfsClient
 from dfs.config import load_config
-from dfs.net import messages as m
 from dfs.net.parts import NewAttributes
 from dfs.rules import acl
 from tests.compat.commands import Commands
@@ -92,16 +91,14 @@ def store_kinds(client: DfsClient, base: str) -> None:
 
 
 def store_small_files(client: DfsClient, base: str) -> None:
-    """Create inline files. Those that a level 1 client locates are moved to chunk servers."""
+    """Create inline files."""
     client.make_directory(base)
     for number in range(12):
         client.put(b"%06d\n" % number * (1 + number * 48), f"{base}/{number:02}")
-    for name in ("moved", "copied", "overwritten", "changed", "changed-later", "cut", "grown", "joined"):
+    for name in ("copied", "overwritten", "changed", "changed-later", "cut", "grown", "joined"):
         client.put(f"{name} small file\n".encode() * 9, f"{base}/{name}")
     for name in ("trashed", "trashed-later", "replaced-together"):
         client.put(f"{name}\n".encode(), f"{base}/{name}")
-    for name in ("00", "03", "moved", "changed"):
-        client._ask(m.Locate(f"{base}/{name}"), m.LocateReply)  # as a level 1 client does
 
 
 def change_small_files(client: DfsClient, base: str) -> None:
@@ -110,7 +107,7 @@ def change_small_files(client: DfsClient, base: str) -> None:
     client.write_at(f"{base}/changed", 8, b"SMALL")
     client.truncate(f"{base}/cut", 7)
     client.append(b"at the end\n", f"{base}/grown")
-    client.concat(f"{base}/joined", [f"{base}/01", f"{base}/moved"], keep_sources=True)
+    client.concat(f"{base}/joined", [f"{base}/01", "/sizes/size-block"], keep_sources=True)
     client.delete(f"{base}/trashed")
 
 
