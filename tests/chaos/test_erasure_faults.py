@@ -73,6 +73,8 @@ def victim_of(cluster: CodedCluster, step: str, role: str) -> str:
 @pytest.mark.parametrize(("step", "role"), KILLS)
 def test_kill_during_a_conversion_loses_nothing(cluster: CodedCluster, step: str, role: str) -> None:
     directory = f"/{step} {role}"
+    if step.endswith("FetchReplica"):
+        cluster.wait_prompt()  # otherwise repair can put a replica on a fourth server
     for name, _ in RACKS:  # with four chunks on three servers, one must be fetched
         cluster.admin.servers.maintain(name, 600)
     files = store(cluster, directory)

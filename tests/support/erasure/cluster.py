@@ -99,6 +99,14 @@ class CodedCluster(ClusterUnderTest):
 
         wait_until(are_dead, WAIT_S, f"the leader declares {names} dead", interval_s=POLL_S)
 
+    def wait_prompt(self) -> None:
+        """Wait until writes avoid no server. They avoid one that was killed several times in a row."""
+
+        def are_prompt() -> bool:
+            return all(server.state == "alive" for server in self.admin.cluster_status().servers)
+
+        wait_until(are_prompt, WAIT_S, "no chunk server is late or slow", interval_s=POLL_S)
+
     def destroy(self, *names: str) -> None:
         """Kill these nodes and delete their data."""
         for name in names:
