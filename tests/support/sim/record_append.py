@@ -181,6 +181,9 @@ class SimLeadership:
     async def barrier(self, _deadline: Deadline) -> None:
         """Do nothing: the simulation has a single state, which is always current."""
 
+    def now_ms(self) -> int:
+        return TIME_MS
+
     async def propose_or_raise(self, command: Message) -> Message:
         if self._faults.strikes():
             raise OutcomeUnknown("the proposal was lost")
