@@ -554,6 +554,8 @@ def compare_with_rsync(
     rsync_options, dfs_options = [[f"--backup-dir={one}"] for one in backups] or ([], [])
     if "old" in backups and intended("sync-backup-inside"):
         rsync_options.append("--filter=protect /old")
+    if backups and case.deletes:
+        rsync_options.append("--delete-before")  # rsync can fail if it backs up deleted and replaced files at once
 
     def read_copy(side: str) -> Tree:
         return {path: node for path, node in read_local(directory / side).items() if path.split("/")[0] != "old"}
