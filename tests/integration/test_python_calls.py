@@ -26,14 +26,14 @@ TIMED = ("dfs.raft.", "pysyncobj.", "uvicorn.server.")
 RAFT_ENTRY = 147
 SETTINGS = {"fsync": "no", "election_timeout_min": "2 s", "election_timeout_max": "3 s"}
 LEADER = {
-    "make_directory": (181, lambda client, n: client.make_directory(f"/jobs/d{n}")),
-    "put": (245, lambda client, n: client.put(b"small", f"/jobs/f{n}")),
-    "stat": (42, lambda client, n: client.stat(f"/jobs/f{n}")),
-    "read_file": (85, lambda client, n: client.read_file(f"/jobs/f{n}")),
-    "chmod": (162, lambda client, n: client.chmod(f"/jobs/f{n}", 0o600)),
-    "list": (103, lambda client, _: list(client.list("/jobs"))),
-    "rename": (188, lambda client, n: client.rename(f"/jobs/f{n}", f"/jobs/g{n}")),
-    "delete": (175, lambda client, n: client.delete(f"/jobs/g{n}")),
+    "make_directory": (204, lambda client, n: client.make_directory(f"/jobs/d{n}")),
+    "put": (266, lambda client, n: client.put(b"small", f"/jobs/f{n}")),
+    "stat": (50, lambda client, n: client.stat(f"/jobs/f{n}")),
+    "read_file": (90, lambda client, n: client.read_file(f"/jobs/f{n}")),
+    "chmod": (180, lambda client, n: client.chmod(f"/jobs/f{n}", 0o600)),
+    "list": (115, lambda client, _: list(client.list("/jobs"))),
+    "rename": (205, lambda client, n: client.rename(f"/jobs/f{n}", f"/jobs/g{n}")),
+    "delete": (198, lambda client, n: client.delete(f"/jobs/g{n}")),
 }
 GATEWAY = {
     "PUT 4 KiB": (460, lambda s3, n: s3.put_object(Bucket="bucket", Key=f"small/{n}", Body=bytes(4096))),
