@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Iterator
-from itertools import accumulate
 from typing import Final
 
 import msgspec
@@ -15,10 +14,10 @@ from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.operations.declarations import request
 from dfs.master.state.operations.rights import NODE_ONLY
+from dfs.master.state.reply_budget import first_page
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 
-PAGE_SIZE_MAX = 4 * 1024 * 1024  # bytes of a reply; all snapshots fit unless their paths are hundreds of bytes long
 _ENCODER: Final = msgspec.msgpack.Encoder()
 
 
@@ -49,5 +48,5 @@ class SnapshotMeasurer:
 def _page(space: m.SnapshotSpace, message: m.MeasureSnapshots) -> m.MeasureSnapshotsReply:
     after = message.after_directory, message.after_name
     entries = [it for it in space.entries if (it.snapshot.directory, it.snapshot.name) > after]
-    count = sum(size <= PAGE_SIZE_MAX for size in accumulate(len(_ENCODER.encode(it)) for it in entries))
-    return m.MeasureSnapshotsReply(replace(space, entries=tuple(entries[:count])), count < len(entries))
+    page, has_more = first_page(entries, len(entries))
+    return m.MeasureSnapshotsReply(replace(space, entries=page), has_more)

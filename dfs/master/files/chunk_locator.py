@@ -22,6 +22,7 @@ from dfs.master.state.content.extents import HOLE
 from dfs.master.state.content.inline import MEMORY_MAX
 from dfs.master.state.queries.files import content_below, contents_of
 from dfs.master.state.queries.listings import stat_path
+from dfs.master.state.reply_budget import ReplyBudget
 from dfs.master.state.tree.nodes import Directory, Node
 from dfs.master.state.tree.tails import TailRecord
 from dfs.master.state.views import ChunkView, Extent, RegisteredServer
@@ -37,7 +38,6 @@ from dfs.rules.small_data import INLINE_SIZE_MAX
 from dfs.runtime.clock import Clock
 
 LOCATE_MANY_EXTENTS_MAX = 4_000  # per LocateManyReply; takes the master about 20 ms
-INLINE_REPLY_SIZE_MAX = 512 * 1024  # a reply ends after this many bytes of inline chunks; the next page has the rest
 INLINE_OFFERED_MAX = MEMORY_MAX * 3 // 4  # above this memory use, clients are told not to send inline chunks
 COMMIT_MARGIN = 0.9  # fraction of orphan_grace offered to writers; the rest covers clock skew, retries and rounding
 KEEP_WITHIN_S = 300  # a put expires after this long without a keepalive; clients send five per period
@@ -193,9 +193,9 @@ class ChunkLocator:
         table = ServerTable(self._state, self._view if has_heartbeats else None, self._clock.monotonic())
         expires_ms = self._read_expiry_ms()
         extents: list[parts.LocatedExtent] = []
-        inline_size = 0
+        inline_size, budget = 0, ReplyBudget()
         for extent in found.extents:
-            if inline_size >= INLINE_REPLY_SIZE_MAX:
+            if budget.is_spent:
                 break
             handle = extent.handle
             if handle == HOLE:
@@ -215,7 +215,7 @@ class ChunkLocator:
                 chunk.content,
                 chunk.decoders,
             )
-            extents.append(located)
+            extents.append(budget.spend(located))
             inline_size += len(chunk.content)
         _require_support(message.takes_inline or not inline_size, message.path)
         self._view.client_read_size += inline_size
@@ -257,18 +257,18 @@ class ChunkLocator:
         expires_ms = self._read_expiry_ms()
         chunks: dict[ChunkHandle, tuple[int, parts.LocatedChunk]] = {}
         files: list[parts.LocatedFile] = []
-        extent_count, inline_size, has_more = 0, 0, False
+        budget, extent_count, inline_size, has_more = ReplyBudget(), 0, 0, False
         for path, node, extents in found:
-            if len(files) == limit or extent_count >= LOCATE_MANY_EXTENTS_MAX or inline_size >= INLINE_REPLY_SIZE_MAX:
+            if len(files) == limit or extent_count >= LOCATE_MANY_EXTENTS_MAX or budget.is_spent:
                 has_more = True
                 break
             ranges = []
             for extent in extents or ():
                 if (known := chunks.get(extent.handle)) is None:
                     known = chunks[extent.handle] = len(chunks), self._located_chunk(extent.handle, table, expires_ms)
-                    inline_size += len(known[1].content)
+                    inline_size += len(budget.spend(known[1]).content)
                 ranges.append(parts.NewExtent(known[0], extent.chunk_offset, extent.length))
-            files.append(_located_file(path, node, tuple(ranges), is_partial=extents is None))
+            files.append(budget.spend(_located_file(path, node, tuple(ranges), is_partial=extents is None)))
             extent_count += len(ranges)
         self._view.client_read_size += inline_size
         return m.LocateManyReply(tuple(files), tuple(c for _, c in chunks.values()), table.infos(), has_more=has_more)

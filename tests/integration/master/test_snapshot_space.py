@@ -124,7 +124,7 @@ def test_command_waits_for_a_slow_leader_and_is_only_for_the_administrator(tmp_p
         assert "900.0 KiB with replicas is used only by snapshots" in lines[3]
         assert "210.0 KiB of deleted files" in lines[5]
         with monkeypatch.context() as patch:
-            patch.setattr("dfs.master.admin.snapshot_space.PAGE_SIZE_MAX", 60)  # one snapshot
+            patch.setattr("dfs.master.state.reply_budget.REPLY_SIZE_MAX", 1)  # one snapshot
             listed = json.loads(dfs("snapshot", "du", "--json"))["snapshots"]
         assert [(it["name"], it["freed_stored_size"]) for it in listed] == [("tuesday", 0), ("monday", 300 * KIB)]
         with client_with_key(client, "p") as key, pytest.raises(AccessDenied):

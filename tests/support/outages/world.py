@@ -44,8 +44,8 @@ SETTINGS = {
     "dfs.net.messages.SNAPSHOTS_PAGE_MAX": 2,
     "dfs.client.batch_reads.LOCATE_FILES_MAX": 2,
     "dfs.master.state.clients.keys.KEYS_PAGE_MAX": 2,
-    "dfs.master.state.queries.differences.PAGE_SIZE_MAX": 600,
-    "dfs.master.state.queries.directory_walk.PAGE_SIZE": 1,
+    "dfs.master.state.queries.differences._DIFFERENCE_COST": 10_000,  # two per page
+    "dfs.master.state.queries.directory_walk._DIRECTORY_COST": 10_000,  # one per page
     # Without caches and background polls, each run of a call sends the same requests.
     "dfs.s3.accounts.RECORD_AGE_MAX_S": 0,
     "dfs.s3.bucket_settings.CACHE_AGE_MAX_S": 0,

@@ -35,7 +35,7 @@ THRESHOLDS: dict[tuple[str, str], tuple[float, ...]] = {
     ("dfs.net", "REPORT_PAGE_MAX"): (5,),
     ("dfs.rules.small_data", "STORE_SIZE_MAX"): (64 * 1024,),
     ("dfs.rules.small_data", "INLINE_SIZE_MAX"): (64,),
-    ("dfs.master", "INLINE_REPLY_SIZE_MAX"): (100,),
+    ("dfs.master", "REPLY_SIZE_MAX"): (1000,),
     ("dfs.master", "PATHS_MAX"): (2, 20),  # a busier feed reports a gap
     ("dfs.master", "VISITED_MAX"): (20,),
     ("dfs.master.state", "STEP_MAX"): (3, 40),  # of every task that runs in steps

@@ -59,11 +59,11 @@ def listings(shape: Shape, path: str = "") -> Iterator[tuple[str, Listing]]:
 
 
 @settings(max_examples=60, deadline=None)
-@given(SHAPES, st.integers(1, 200), st.data())
+@given(SHAPES, st.integers(1, 20), st.data())
 def test_pages_of_any_size_list_every_directory_once(shape: Shape, size: int, data: st.DataObject) -> None:
     root, result, start = tree_of(shape), [], ""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(directory_walk, "PAGE_SIZE", size)
+        patch.setattr(directory_walk, "_DIRECTORY_COST", directory_walk.ENTRIES_MAX // size)
         while not result or start:
             page, start = directories_page(root, start)
             result += page

@@ -10,7 +10,9 @@ from functools import cached_property
 from typing import Final
 
 from dfs.master.state.parts import StateParts
+from dfs.master.state.queries.files import LOOKUPS_MAX
 from dfs.master.state.queries.statuses import status_below
+from dfs.master.state.reply_budget import ReplyBudget
 from dfs.master.state.tree.detached import is_detached, trash_id_of
 from dfs.master.state.tree.nodes import Directory, node_below
 from dfs.net import messages as m
@@ -86,13 +88,14 @@ class Subtree:
         if query.containing:
             return self._trash_containing(query.containing, after)
         found: list[TrashEntry] = []
+        budget = ReplyBudget()
         for _ in range(TRASH_SCAN_MAX):
             if (trash_id := trash.next_after(after)) is None:
                 return m.ListTrashReply(tuple(found), has_more=False)
-            if len(found) == m.LIST_LIMIT_MAX:
+            if len(found) == m.LIST_LIMIT_MAX or budget.is_spent:
                 break
             if self.has_trash_entry(trash_id):
-                found += self._trash_entry_after(after)
+                found += budget.spend(self._trash_entry_after(after))
             after = trash_id
         return m.ListTrashReply(tuple(found), has_more=True, after=after)
 
@@ -100,14 +103,17 @@ class Subtree:
         trash, names, limit = self._parts.trash, split(path), m.LIST_LIMIT_MAX
         inside = [(depth, above) for depth, above in enumerate(ancestry(path)) if is_below(parent(above), self.root)]
         depths = {number: depth for depth, above in inside for number in trash.ids_at(above, after, limit + 1)}
-        numbers = sorted(depths)[:limit]
         entries: list[TrashEntry] = []
         statuses: list[FileStatus] = []
-        for number in filter(self.has_trash_entry, numbers):
-            if (entry := trash.get(number)) and (status := status_below(entry.node, names[depths[number] :])):
-                entries += self._trash_entry_after(number - 1)
-                statuses.append(status)
-        return m.ListTrashReply(tuple(entries), len(depths) > limit, max(numbers, default=0), tuple(statuses))
+        budget, lookups = ReplyBudget(), LOOKUPS_MAX
+        for count, number in enumerate(sorted(depths)):
+            if count == limit or budget.is_spent or lookups <= 0:
+                return m.ListTrashReply(tuple(entries), True, after, tuple(statuses))
+            entry, after, lookups = trash.get(number), number, lookups - len(names)
+            if entry and self.has_trash_entry(number) and (status := status_below(entry.node, names[depths[number] :])):
+                entries += budget.spend(self._trash_entry_after(number - 1))
+                statuses.append(budget.spend(status))
+        return m.ListTrashReply(tuple(entries), False, max(depths, default=0), tuple(statuses))
 
     def _trash_entry_after(self, after: int) -> tuple[TrashEntry, ...]:
         return self._parts.trash.page(after, 1, self._parts.trash_keep_ms, self._parts.clock_offset_ms)[0]

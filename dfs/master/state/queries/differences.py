@@ -12,20 +12,19 @@ from dfs.master.state.content import extent_tree, extents
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.files import regular_file
 from dfs.master.state.queries.statuses import status_of
+from dfs.master.state.reply_budget import ReplyBudget
 from dfs.master.state.tree.detached import components
 from dfs.master.state.tree.namespace import descend
 from dfs.master.state.tree.nodes import BLOCK_MAX, Directory, EntryTable, File, Node, node_below
 from dfs.master.state.versions.roots import history_of
 from dfs.net import messages as m
-from dfs.net.attributes import xattrs_size
 from dfs.net.parts import SIZE_TOTAL_MAX, FileStatus
 from dfs.net.stamps import HISTORY
 from dfs.paths import join, shown
 
 COMPARED_MAX = 20_000  # directory entries per page: about 15 ms
-PAGE_SIZE_MAX = 512 * 1024  # bytes of a page; about 2,000 entries
 EXTENT_STEPS_MAX = 4_000  # extents and shared subtrees per page: about 10 ms
-_STATUS_SIZE: Final = 256  # an upper estimate, without the name, link target and extended attributes
+_DIFFERENCE_COST: Final = 10  # comparisons that take as long as reporting one difference
 
 
 def diff_directories(parts: StateParts, query: m.DiffDirectories) -> m.DiffDirectoriesReply:
@@ -37,7 +36,7 @@ def diff_directories(parts: StateParts, query: m.DiffDirectories) -> m.DiffDirec
     if hidden and not query.pairs:
         roots = _without_histories(parts, roots[0], old_root), _without_histories(parts, roots[1], new_root)
     found: list[m.Difference] = []
-    work, room = COMPARED_MAX, PAGE_SIZE_MAX
+    work, budget = COMPARED_MAX, ReplyBudget()
     for index, (old_path, new_path) in enumerate(query.pairs):
         if work <= 0:
             return m.DiffDirectoriesReply(tuple(found), index, "", roots)
@@ -47,11 +46,11 @@ def diff_directories(parts: StateParts, query: m.DiffDirectories) -> m.DiffDirec
             is_open = old is not new and _is_being_appended(parts, query.new, new_path, name)
             if name != hidden and (is_open or not _is_same(old, new)):
                 entries = _entry(parts, query, name, old), _entry(parts, query, name, new, is_open=is_open)
-                found.append(m.Difference(index, name, *entries))
-                room -= _size(name, old) + _size(name, new)
-            if work <= 0 or room <= 0:
+                found.append(budget.spend(m.Difference(index, name, *entries)))
+                work -= _DIFFERENCE_COST
+            if work <= 0 or budget.is_spent:
                 return m.DiffDirectoriesReply(tuple(found), index, name, roots)
-        work -= min(len(before), len(after)) // BLOCK_MAX
+        work -= min(len(before), len(after)) // BLOCK_MAX + f"{old_path}{new_path}".count("/")
     return m.DiffDirectoriesReply(tuple(found), len(query.pairs), "", roots)
 
 
@@ -136,12 +135,6 @@ def _entry(
         return None
     content_id = parts.lineage.content_id(node) if isinstance(node, File) else 0
     return m.DiffEntry(_status(query, name, node), content_id, is_open)
-
-
-def _size(name: str, node: Node | None) -> int:
-    if node is None:
-        return 0
-    return _STATUS_SIZE + 2 * len(name) + len(node.attributes.link) + xattrs_size(node.attributes.xattrs)
 
 
 def diff_file(parts: StateParts, query: m.DiffFile) -> m.DiffFileReply:

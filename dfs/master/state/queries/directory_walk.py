@@ -7,14 +7,14 @@ import stat
 from collections.abc import Iterator
 from typing import Final
 
+from dfs.master.state.reply_budget import ReplyBudget
 from dfs.master.state.tree.copies import visible_part
 from dfs.master.state.tree.file_walk import has_history, walk_after, without_history
 from dfs.master.state.tree.nodes import Directory, node_below
 from dfs.net.parts import ListedDirectory
 
-PAGE_SIZE: Final = 256 * 1024  # bytes: about 10,000 files, which take the master about 3 ms
-ENTRY_SIZE: Final = 16  # estimated bytes for the numeric columns of one entry
-ENTRIES_MAX: Final = 10_000  # a larger directory is only flagged `is_long`; this many maximal names fit in a frame
+ENTRIES_MAX: Final = 10_000  # after which a page ends, in about 3 ms; a larger directory is only flagged `is_long`
+_DIRECTORY_COST: Final = 4  # entries that take as long as starting a directory
 IS_DIRECTORY: Final = -1  # marker in the size column
 IS_SPECIAL: Final = -2  # marker in the size column for a symbolic link, FIFO, socket or device
 
@@ -22,12 +22,16 @@ IS_SPECIAL: Final = -2  # marker in the size column for a symbolic link, FIFO, s
 def directories_page(root: Directory, start: str) -> tuple[tuple[ListedDirectory, ...], str]:
     """Return a page of directories from the relative path `start` ("": the top), and the next `start` ("": done)."""
     found: list[ListedDirectory] = []
-    room = PAGE_SIZE
+    budget, work = ReplyBudget(), ENTRIES_MAX
     for path, directory in _directories_from(root, start):
-        if room <= 0:
+        if work <= 0 or budget.is_spent:
             return tuple(found), path
-        listed = _listed(path, directory)
-        room -= len(path) + len(listed.names) + ENTRY_SIZE * (len(listed.sizes) + 1)
+        listed = budget.spend(_listed(path, directory))
+        work -= _DIRECTORY_COST + len(listed.sizes)
+        if budget.room <= 0 and listed.sizes:  # a listing cannot be split, and may be larger than a frame
+            if found:
+                return tuple(found), path
+            listed = ListedDirectory(path, is_long=True)
         found.append(listed)
     return tuple(found), ""
 

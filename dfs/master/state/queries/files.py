@@ -16,6 +16,8 @@ from dfs.master.state.views import Extent, ExtentsView
 from dfs.net import messages as m
 from dfs.paths import shown
 
+LOOKUPS_MAX = 50_000  # names that one page looks up along paths, which takes about 20 ms
+
 
 def is_held(parts: StateParts, file: File) -> bool:
     """Whether a file has a held revision, or extends one by record appends. Other changes invalidate its readers."""

@@ -2,10 +2,10 @@
 
 from collections.abc import Iterator
 from hashlib import blake2b
-from itertools import islice
 
 from dfs.errors import NotADirectory
 from dfs.master.state.parts import StateParts
+from dfs.master.state.reply_budget import first_page
 from dfs.master.state.tree.nodes import Directory, File
 from dfs.master.state.tree.snapshots import NO_NOTES, SnapshotDirectory, last_pulled
 from dfs.net import messages as m
@@ -20,7 +20,7 @@ def list_origins(parts: StateParts, query: m.ListOrigins) -> m.ListOriginsReply:
     history = parts.lineage.position, has_lost, is_suspect(parts, query.path)
     if snapshots is None:
         return m.ListOriginsReply((), False, parts.calendar_ms, *history)
-    roots, has_more = snapshots.content.entries.page(query.after, m.MIRRORS_PAGE_MAX)
+    roots, _ = snapshots.content.entries.page(query.after, m.MIRRORS_PAGE_MAX + 1)
     found = []
     for name, root in roots:
         status, origin = parts.snapshots.status(query.path, name), snapshots.origins.get(name)
@@ -28,7 +28,8 @@ def list_origins(parts: StateParts, query: m.ListOrigins) -> m.ListOriginsReply:
         own_id = blake2b(facts.encode(), digest_size=16).hexdigest()
         snapshot_id = own_id if origin is None else origin.snapshot_id
         found.append(m.IdentifiedSnapshot(status, snapshot_id, origin, parts.snapshots.notes(query.path, name)))
-    return m.ListOriginsReply(tuple(found), has_more, parts.calendar_ms, *history)
+    page, has_more = first_page(found, m.MIRRORS_PAGE_MAX)
+    return m.ListOriginsReply(page, has_more, parts.calendar_ms, *history)
 
 
 def is_suspect(parts: StateParts, path: str) -> bool:
@@ -61,8 +62,12 @@ def mirror_statuses(parts: StateParts) -> Iterator[m.MirrorStatus]:
 
 def list_mirrors(parts: StateParts, query: m.ListMirrors) -> m.ListMirrorsReply:
     parts.find(query.path)
-    wanted = (it for it in mirror_statuses(parts) if it.directory > query.after and is_below(it.directory, query.path))
-    return m.ListMirrorsReply(tuple(islice(wanted, m.MIRRORS_PAGE_MAX)), next(wanted, None) is not None)
+    wanted = (
+        mirror_status(parts, path, found)
+        for path, found in parts.snapshots.snapshot_dirs()
+        if found.origins and path > query.after and is_below(path, query.path)
+    )
+    return m.ListMirrorsReply(*first_page(wanted, m.MIRRORS_PAGE_MAX))
 
 
 def mirror_status(parts: StateParts, path: str, snapshots: SnapshotDirectory) -> m.MirrorStatus:

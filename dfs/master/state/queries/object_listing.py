@@ -12,10 +12,10 @@ from dfs.errors import InvalidArgument, NotADirectory, NotFound
 from dfs.master.state.implicit_directories import is_key, require_root
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.statuses import statuses_of
-from dfs.master.state.tree.file_walk import PATHS_SIZE_MAX, entries_in
+from dfs.master.state.reply_budget import ReplyBudget
+from dfs.master.state.tree.file_walk import entries_in
 from dfs.master.state.tree.nodes import Directory, File, Node
 from dfs.net import messages as m
-from dfs.net.attributes import xattrs_size
 from dfs.net.stamps import HISTORY
 from dfs.paths import join, split
 from dfs.rules.ids import ChunkHandle
@@ -43,7 +43,7 @@ def list_objects(parts: StateParts, request: m.ListObjects) -> m.ListObjectsRepl
     start = max(request.start, request.prefix) if isinstance(root, Directory) else None
     while isinstance(root, Directory) and start is not None and not page.is_full:
         start = page.fill(root, start)
-    return m.ListObjectsReply(statuses_of(page.entries), tuple(page.prefixes), start, page.open_tails(parts))
+    return m.ListObjectsReply(tuple(statuses_of(page.entries)), tuple(page.prefixes), start, page.open_tails(parts))
 
 
 class Page[RequestT: m.ListObjects]:
@@ -54,12 +54,23 @@ class Page[RequestT: m.ListObjects]:
         self._lists_root = len(split(request.path)) > request.root_depth
         self.entries: list[tuple[str, Node]] = []
         self.prefixes: list[str] = []
-        self._visited = self._size = 0
+        self._visited, self._budget = 0, ReplyBudget()
 
     @property
     def is_full(self) -> bool:
         count = len(self.entries) + len(self.prefixes)
-        return count >= self._request.limit or self._visited >= VISITED_MAX or self._size >= PATHS_SIZE_MAX
+        return count >= self._request.limit or self._visited >= VISITED_MAX or self._budget.is_spent
+
+    def _add_entry(self, key: str, node: Node) -> None:
+        self.entries.append((key, node))
+        self._budget.spend((key, node.attributes.xattrs))  # the rest of a status has a fixed size
+
+    def _add_prefix(self, prefix: str) -> None:
+        self.prefixes.append(self._budget.spend(prefix))
+
+    def _count_seek(self, start: str) -> None:
+        """Count the work of starting the walk again near the key `start`."""
+        self._visited += start.count("/") + len(start) // 32
 
     def open_tails(self, parts: StateParts) -> tuple[tuple[str, ChunkHandle], ...]:
         keys = dict(self.entries) if self._request.with_tails and len(parts.tails) else {}
@@ -78,29 +89,30 @@ class _ObjectPage(Page[m.ListObjects]):
                 return key
             self._visited += 1
             if is_shallow and key.endswith("/"):
-                if not _starts_with_key(node, hidden):
+                if not self._starts_with_key(node):
                     self._visited -= 1  # the next call searches this directory for a key
                     return key
-                self.prefixes.append(key)
+                self._add_prefix(key)
             elif not is_key(node) or not (key or self._lists_root):
                 continue
             elif delimiter and (common := common_prefix(key, prefix, delimiter)):
-                self.prefixes.append(common)
+                self._add_prefix(common)
+                self._count_seek(key)
                 return successor(common)
             else:
-                self.entries.append((key, node))
-            self._size += len(key) + (xattrs_size(node.attributes.xattrs) if node.attributes.xattrs else 0)
+                self._add_entry(key, node)
         return None
 
-
-def _starts_with_key(node: Node, hidden: str) -> bool:
-    """Whether a node is a key, or its first entry starts with one. This proves a common prefix without a search."""
-    while not is_key(node):
-        first = node.entries.first() if isinstance(node, Directory) else None
-        if first is None or first[0] in (hidden, HISTORY) or (hidden and is_saved_upload(first[0])):
-            return False
-        node = first[1]
-    return True
+    def _starts_with_key(self, node: Node) -> bool:
+        """Whether a node is a key, or its first entry starts with one. This proves a prefix without a search."""
+        hidden, depth = self._request.hidden, 0
+        while not is_key(node):
+            first = node.entries.first() if isinstance(node, Directory) else None
+            if first is None or first[0] in (hidden, HISTORY) or (hidden and is_saved_upload(first[0])):
+                return False
+            node, depth = first[1], depth + 1
+        self._visited += depth // 4
+        return True
 
 
 def _walk(root: Directory, start: str, hidden: str, *, is_shallow: bool) -> Iterator[tuple[str, Node]]:

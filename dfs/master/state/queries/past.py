@@ -10,13 +10,14 @@ from dfs.master.state.content import extents
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.lineage import gaps_of
 from dfs.master.state.queries.statuses import status_of
-from dfs.master.state.tree.file_walk import PATHS_SIZE_MAX, entries_after, visible_after
+from dfs.master.state.reply_budget import ReplyBudget
+from dfs.master.state.tree.file_walk import entries_after, visible_after
 from dfs.master.state.tree.nodes import Directory, File, Node
 from dfs.master.state.versions.history import as_regular, stamp_in
 from dfs.master.state.versions.roots import history_of
 from dfs.master.state.versions.spans import Span, origin_in, timeline_in, unrecorded_in
 from dfs.net import messages as m
-from dfs.net.attributes import make_attributes, xattrs_size
+from dfs.net.attributes import make_attributes
 from dfs.net.messages import PastKind, PastRecord
 from dfs.net.parts import FileStatus
 from dfs.net.stamps import version_path
@@ -40,12 +41,10 @@ def list_past(parts: StateParts, query: m.ListPast) -> m.ListPastReply:
     records = [] if query.after or query.is_in_history else [*reader.of_ancestors()]
     if top is not None and not query.after:
         records += read(query.path, top)
-    room = PATHS_SIZE_MAX // 4
+    budget = ReplyBudget()
     for count, (relative, node) in enumerate(walk(top, query.after) if isinstance(top, Directory) else (), 1):
-        for record in read(paths.join(query.path, relative), node):
-            records.append(record)
-            room -= 2 * len(record.path) + len(node.attributes.link) + xattrs_size(node.attributes.xattrs)
-        if count >= VISITS_MAX or room <= 0:
+        records += map(budget.spend, read(paths.join(query.path, relative), node))
+        if count >= VISITS_MAX or budget.is_spent:
             return m.ListPastReply(tuple(records), (relative, query.is_in_history))
     return m.ListPastReply(tuple(records), None if query.is_in_history else ("", True))
 

@@ -1,6 +1,8 @@
 """Conversion of nodes to the `FileStatus` records of replies."""
 
-from collections.abc import Iterable, Sequence
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -10,9 +12,12 @@ from dfs.net.parts import SIZE_TOTAL_MAX, SYSTEM_XATTRS, FileStatus, Kind, satur
 from dfs.net.stamps import PAST_XATTR
 from dfs.paths import INODE_MARK
 
+_SYSTEM_START: Final = (SYSTEM_XATTRS,)
+_SYSTEM_END: Final = (SYSTEM_XATTRS.replace(".", "/"),)  # the least name after those that have the prefix
+
 
 def status_of(path: str, node: Node, *, with_xattrs: bool = False) -> FileStatus:
-    status = statuses_of(((path, node),), with_xattrs=with_xattrs)[0]
+    [status] = statuses_of(((path, node),), with_xattrs=with_xattrs)
     if status.stored_size > SIZE_TOTAL_MAX:  # keeps the fields of stat(2) within 63 bits
         return replace(status, size=min(status.size, SIZE_TOTAL_MAX), stored_size=SIZE_TOTAL_MAX)
     return replace(status, link_count=0) if path.startswith(INODE_MARK) else status
@@ -33,23 +38,22 @@ def status_below(root: Node, names: Sequence[str]) -> FileStatus | None:
     return status_of("", node)
 
 
-def statuses_of(entries: Iterable[tuple[str, Node]], *, with_xattrs: bool = False) -> tuple[FileStatus, ...]:
-    """Return the status of each (path, node).
+def statuses_of(entries: Iterable[tuple[str, Node]], *, with_xattrs: bool = False) -> Iterator[FileStatus]:
+    """Yield the status of each (path, node).
 
     This is the hot loop of directory listings. Spelling out the positional arguments in both branches takes a third
     less time than unpacking a tuple of the common ones.
     """
-    found = []
     for path, node in entries:
         attrs, time_us = node.attributes, node.mtime_us
         xattrs = attrs.xattrs
         if xattrs and not with_xattrs and not (len(xattrs) == 1 and xattrs[0][0].startswith(SYSTEM_XATTRS)):
-            xattrs = tuple([xattr for xattr in xattrs if xattr[0].startswith(SYSTEM_XATTRS)])
+            xattrs = xattrs[bisect_left(xattrs, _SYSTEM_START) : bisect_left(xattrs, _SYSTEM_END)]
         elif xattrs and with_xattrs:
             xattrs = tuple([xattr for xattr in xattrs if xattr[0] != PAST_XATTR])
         if isinstance(node, File):
             size, goal = node.size, attrs.replication
-            status = FileStatus(
+            yield FileStatus(
                 path,
                 Kind.FILE,
                 size or len(attrs.link),
@@ -76,7 +80,7 @@ def statuses_of(entries: Iterable[tuple[str, Node]], *, with_xattrs: bool = Fals
             size, stored_size = node.size, node.stored_size
             if stored_size > SIZE_TOTAL_MAX:
                 size, stored_size = saturated(size), saturated(stored_size)
-            status = FileStatus(
+            yield FileStatus(
                 path,
                 Kind.DIRECTORY,
                 size,
@@ -98,5 +102,3 @@ def statuses_of(entries: Iterable[tuple[str, Node]], *, with_xattrs: bool = Fals
                 1,
                 node.mtime_rest_ns,
             )
-        found.append(status)
-    return tuple(found)

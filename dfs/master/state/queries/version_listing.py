@@ -14,11 +14,11 @@ from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.object_listing import Page, check_listing
 from dfs.master.state.queries.statuses import statuses_of
 from dfs.master.state.queries.stored_consent import consent_days_of
+from dfs.master.state.reply_budget import first_page
 from dfs.master.state.tree.nodes import Directory, File, Node, count_nodes
 from dfs.master.state.versions.history import Name, as_regular, stamp_in, unmarked_entries
 from dfs.master.state.versions.roots import history_of, settings_of
 from dfs.net import messages as m
-from dfs.net.attributes import xattrs_size
 from dfs.net.parts import saturated
 from dfs.net.stamps import HISTORY_MARK, NULL_ID, check_version_id
 from dfs.paths import NAME_SIZE_MAX, split
@@ -39,9 +39,8 @@ def versioning_status(parts: StateParts, path: str) -> m.VersioningStatus:
 def list_versioning(parts: StateParts, query: m.ListVersioning) -> m.ListVersioningReply:
     split(query.path)
     roots = [parts.versioned.above(query.path)] if query.is_effective else parts.versioned.below(query.path)
-    found = [root for root in roots if root is not None and root > query.after]
-    entries = tuple(versioning_status(parts, root) for root in found[: m.VERSIONED_PAGE_MAX])
-    return m.ListVersioningReply(entries, len(found) > len(entries))
+    found = (versioning_status(parts, root) for root in roots if root is not None and root > query.after)
+    return m.ListVersioningReply(*first_page(found, m.VERSIONED_PAGE_MAX))
 
 
 def list_versions(parts: StateParts, request: m.ListVersions) -> m.ListVersionsReply:
@@ -52,7 +51,7 @@ def list_versions(parts: StateParts, request: m.ListVersions) -> m.ListVersionsR
     start: str | None = max(request.start, request.prefix)
     while start is not None and not page.is_full:
         start = page.fill(root, start)
-    entries, tails = statuses_of(page.entries), page.open_tails(parts)
+    entries, tails = tuple(statuses_of(page.entries)), page.open_tails(parts)
     return m.ListVersionsReply(entries, tuple(page.prefixes), start, tails, tuple(page.latest), page.after_id)
 
 
@@ -72,8 +71,8 @@ class _VersionPage(Page[m.ListVersions]):
                 return key
             newest = self._newest(key, name)
             if newest is not None and (common := common_prefix(key, request.prefix, request.delimiter)):
-                self.prefixes.append(common)
-                self._size += len(common)
+                self._add_prefix(common)
+                self._count_seek(key)
                 return successor(common)
             if newest is not None and not self._add_versions(key, name, newest):
                 return key
@@ -94,9 +93,8 @@ class _VersionPage(Page[m.ListVersions]):
             if self.is_full and isinstance(last, File):
                 self.after_id = stamp_in(last)._replace(is_null=False).version_id
                 return False
-            self.entries.append((key, last := node))
+            self._add_entry(key, last := node)
             self.latest.append(node is newest)
-            self._size += len(key) + xattrs_size(node.attributes.xattrs)
         return True
 
 

@@ -12,11 +12,11 @@ from typing import NamedTuple
 from dfs.master.state.content import extents
 from dfs.master.state.content.extent_pages import PageTable
 from dfs.master.state.content.extent_tree import window
+from dfs.master.state.reply_budget import ReplyBudget
 from dfs.master.state.tree.nodes import Directory, File, Node, node_below
 from dfs.master.state.views import Extent
 from dfs.net.stamps import HISTORY, HISTORY_MARK
 
-PATHS_SIZE_MAX = 1024 * 1024  # total characters of the paths in a page, so that the reply fits in a frame
 _PEEK, _PEEK_MAX = 16, 256  # initial and maximum number of entries fetched from a directory per batch
 
 
@@ -47,14 +47,14 @@ def walk_page(root: Node, after: str, extents_told: int, limit: int, pages: Page
     If `extents_told` is positive, the page starts by continuing the file `after` from that extent index.
     """
     page = WalkPage(after=after)
-    room, paths_room = limit, PATHS_SIZE_MAX
+    room, budget = limit, ReplyBudget()
 
     def add_entry(path: str, node: Node, first_extent: int = 0) -> None:
         """Add an entry with as many extents as fit, and set `has_more` if some do not."""
-        nonlocal room, paths_room
+        nonlocal room
         page.after, page.extents_told = path, 0
         room -= 1
-        paths_room -= len(path)
+        budget.spend(path)  # the rest of an entry, and each extent, has a fixed size
         if isinstance(node, Directory):
             page.directory_count += 1
             return
@@ -74,7 +74,7 @@ def walk_page(root: Node, after: str, extents_told: int, limit: int, pages: Page
         add_entry(after, unfinished, extents_told)
     entries = entries_after(root, after)
     while not page.has_more and (entry := next(entries, None)) is not None:
-        if room <= 0 or paths_room <= 0:
+        if room <= 0 or budget.is_spent:
             page.has_more = True
         else:
             add_entry(*entry)

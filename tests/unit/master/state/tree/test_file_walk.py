@@ -9,7 +9,8 @@ from hypothesis import strategies as st
 from dfs.errors import InvalidArgument, NotFound, NotLeader
 from dfs.master.state.content import extents
 from dfs.master.state.content.extent_pages import PageTable
-from dfs.master.state.tree.file_walk import PATHS_SIZE_MAX, WalkPage, walk_page
+from dfs.master.state.reply_budget import REPLY_SIZE_MAX
+from dfs.master.state.tree.file_walk import WalkPage, walk_page
 from dfs.master.state.tree.nodes import Directory, File, Node
 from dfs.master.state.views import Extent
 from dfs.net.attributes import FILE_MODE, plain
@@ -137,7 +138,7 @@ def test_long_names_end_a_page_before_its_frame_is_full() -> None:
     found = list(pages(root, SURVEY_STEPS_MAX))
     assert len(found) > 3
     for page in found:
-        assert sum(len(item.path) for item in page.files) < PATHS_SIZE_MAX + 5000
+        assert sum(len(item.path) for item in page.files) < REPLY_SIZE_MAX + 5000
 
 
 # --- through the master service -----------------------------------------------------------------------
