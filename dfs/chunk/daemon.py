@@ -10,10 +10,12 @@ from types import FrameType
 from dfs.chunk.assembly import SERVE_LIMITS, ChunkServer
 from dfs.chunk.storage.identity import can_start_without
 from dfs.config import ChunkServerConfig, ClusterConfig
-from dfs.errors import DfsError
+from dfs.errors import ConfigError, DfsError
 from dfs.net.blocking.listener import CONNECTIONS_MAX, Listener, serve_forever
+from dfs.net.blocking.local import DualListener
 from dfs.net.security.auth import ClusterKey
 from dfs.net.sockets import BIND_RETRY_S, LateAddresses
+from dfs.rules.addresses import split_address
 from dfs.runtime.data_mounts import find_unmounted, refuse_unmounted
 from dfs.runtime.descriptor_limit import raise_descriptor_limit
 from dfs.runtime.log import configure, get_logger
@@ -70,7 +72,7 @@ def serve(
     """
     with ExitStack() as stack:
         # Bind first, so that a port in use fails before the disk scan, and liveness checks pass during it.
-        listener = Listener.bind(server.bind_address, advertised=server.address)
+        listener = _listen(server, is_local=config.local_reads)
         stack.callback(listener.close)
         port = _open_metrics_port(stack, server.metrics_address) if server.metrics_address else None
         parts = ChunkServer(config, server, key, stack, stop)
@@ -86,6 +88,18 @@ def serve(
             parts.shut_down()
         log.info("stopped")
     return parts.must_restart.is_set()
+
+
+def _listen(server: ChunkServerConfig, *, is_local: bool) -> Listener:
+    """Open the TCP port, and with `is_local` its Unix socket, unless the server's address is only forwarded to it."""
+    listener = Listener.bind(server.bind_address, advertised=server.address)
+    port = split_address(server.address)[1]
+    if is_local and server.bind_address in (server.address, f"0.0.0.0:{port}", f"[::]:{port}"):
+        try:
+            return DualListener(listener)
+        except ConfigError as error:
+            log.warning("local_door_closed", reason=error.message, effect="local clients connect over TCP")
+    return listener
 
 
 def _open_metrics_port(stack: ExitStack, address: str) -> MetricsPort | None:

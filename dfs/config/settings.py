@@ -77,7 +77,7 @@ class ClusterConfig:
     disk_reserve: int = 1 * GIB  # a data directory with less free space accepts no new chunks
     disk_sleep: bool = False  # whether chunk servers leave idle data disks alone, so that they can spin down
     fsync: bool = True
-    local_reads: bool = True  # whether a chunk server passes file descriptors to clients on its machine
+    local_reads: bool = True  # whether a chunk server offers Unix sockets and file descriptors to its machine
     old_clients: bool = False  # ignored, apart from a warning
     encrypt: bool = False  # whether daemons require TLS; if the file omits it, `parse_config` sets `is_on_network`
     wait_for_chunk_servers: bool = True  # whether started masters wait without limit for their state to be confirmed

@@ -1,5 +1,6 @@
 """The kernel's boot ID, which all processes of a machine share until it restarts."""
 
+import errno
 import functools
 from pathlib import Path
 from typing import Final
@@ -14,6 +15,13 @@ def boot_id() -> str:
         return BOOT_ID_FILE.read_text(encoding="ascii").strip()
     except OSError:
         return ""
+
+
+def network_id() -> str:
+    """Return a name of this thread's network namespace that is unique among all machines; raise `OSError`."""
+    if not boot_id():
+        raise OSError(errno.ENOENT, f"cannot read {BOOT_ID_FILE}")
+    return f"network namespace {Path('/proc/thread-self/ns/net').stat().st_ino} on boot {boot_id()}"
 
 
 @functools.cache

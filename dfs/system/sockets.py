@@ -24,6 +24,7 @@ MSG_WAITALL: Final = int(socket.MSG_WAITALL) if sys.platform == "linux" else 0
 MSG_DONTWAIT: Final = (
     1 << 30 if sys.platform == "win32" else int(socket.MSG_DONTWAIT)
 )  # `PolledSocket` passes on no flag
+SO_PASSRIGHTS: Final = 83
 POLLED_SEND_SIZE_MAX: Final = 64 * 1024  # bytes; Windows buffers a send of any size, which would hide a stalled peer
 
 _TIMEVAL: Final = struct.Struct("@ll")  # seconds, microseconds
@@ -123,11 +124,17 @@ def request_cubic(sock: socket.socket) -> None:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"cubic")
 
 
-def unix_socket() -> socket.socket:
-    """Return a Unix stream socket that supports abstract names; raise `OSError` on systems other than Linux."""
+def unix_socket(*, takes_descriptors: bool) -> socket.socket:
+    """Return a Unix stream socket that supports abstract names; raise `OSError` on systems other than Linux.
+
+    An unwanted descriptor is closed on receipt, which can block. From Linux 6.16 on, a peer cannot send it.
+    """
     if sys.platform != "linux":
         raise OSError(errno.EAFNOSUPPORT, "abstract Unix sockets need Linux")
-    return socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    with contextlib.suppress(OSError):
+        sock.setsockopt(socket.SOL_SOCKET, SO_PASSRIGHTS, takes_descriptors)
+    return sock
 
 
 def descriptor_extras(fd: int) -> list[tuple[int, int, bytes]]:

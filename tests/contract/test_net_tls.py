@@ -19,10 +19,9 @@ import pytest
 from dfs.errors import AuthenticationFailed, ConnectionFailed, DeadlineExceeded, DfsError, Overloaded, ProtocolError
 from dfs.net.aio.channel import AioChannel
 from dfs.net.aio.server import AioServer, RequestContext
-from dfs.net.blocking import local, tls_socket
+from dfs.net.blocking import tls_socket
 from dfs.net.blocking.channel import Channel, accept_stream, first_readable
 from dfs.net.blocking.listener import Listener, ServeLimits, serve_forever
-from dfs.net.blocking.local import LocalChannel, LocalListener
 from dfs.net.blocking.stream import SocketStream
 from dfs.net.frames import encode_frame
 from dfs.net.messages import GetTransportStatus, Message, Ping, Pong, TransportStatus, encode
@@ -32,7 +31,6 @@ from dfs.net.security.caller import NODE, Caller, KeyGate
 from dfs.net.security.handshake import OLD_HELLO_MAGIC, OLD_HELLO_SIZE
 from dfs.net.security.secret_file import Secret, SecretState, format_secrets
 from dfs.rules.addresses import split_address
-from dfs.rules.ids import new_server_id
 from dfs.runtime.clock import NOW, Deadline
 from dfs.testing.cluster import wait_until
 from tests.support.recording_relay import RecordingRelay
@@ -49,7 +47,6 @@ def _frequent_reviews(monkeypatch: pytest.MonkeyPatch) -> None:
         "aio.server.REVIEW_S",
         "blocking.listener.REVIEW_S",
         "blocking.listener.STOP_POLL_S",
-        "blocking.local.STOP_POLL_S",
     ):
         monkeypatch.setattr(f"dfs.net.{name}", 0.01)
 
@@ -275,18 +272,6 @@ def test_tls_1_2_is_refused(serving: Serve) -> None:
         pytest.raises((ssl.SSLError, ConnectionError)),
     ):
         context.wrap_socket(sock)
-
-
-def test_local_socket_proof_is_bound_to_the_machine(monkeypatch: pytest.MonkeyPatch) -> None:
-    server_id, here = new_server_id(), threading.current_thread()
-    with serving_blocking(node_key(encrypt=True), KeyGate(lambda *_: None), LocalListener.open(server_id)):
-        with LocalChannel.enter(server_id, node_key(encrypt=True), soon()) as channel:
-            assert channel.call(Ping(), soon()) == PONG
-        with pytest.raises(AuthenticationFailed):
-            LocalChannel.enter(server_id, user_key(), soon())
-        monkeypatch.setattr(local, "boot_id", lambda: str(threading.current_thread() is here))
-        with pytest.raises(ConnectionFailed, match="not the one at the dialled address"):
-            LocalChannel.enter(server_id, node_key(encrypt=True), soon())
 
 
 # --- access keys

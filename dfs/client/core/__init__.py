@@ -70,7 +70,7 @@ class Core(Caller):
         self.stale_ms = math.ceil(stale_s * 1000)  # the maximum age of the metadata that `look` may return
         self.key = access.load_key()
         self._owner = ForkGuard()
-        self.pool = ChannelPool(self.key, key_file=access.key_file, bandwidth_max=bandwidth_max)
+        self.pool = ChannelPool(self.key, key_file=access.key_file, bandwidth_max=bandwidth_max, local=reads.local)
         remembered = address_file(access.cluster, access.masters)
         self.masters = Masters(
             access.cluster, access.masters, self.pool, file=remembered, interceptors=interceptors, identity=identity

@@ -63,15 +63,25 @@ class ChannelPool:
     """A thread-safe connection pool. Connections for bulk data and those for other requests are pooled separately."""
 
     def __init__(
-        self, key: ClusterKey, clock: Clock = SYSTEM_CLOCK, *, key_file: Path | None = None, bandwidth_max: int = 0
+        self,
+        key: ClusterKey,
+        clock: Clock = SYSTEM_CLOCK,
+        *,
+        key_file: Path | None = None,
+        bandwidth_max: int = 0,
+        local: bool = True,
     ) -> None:
-        """If the access key in `key` is refused, the pool looks for a newer generation of it in `key_file`."""
+        """If the access key in `key` is refused, the pool looks for a newer generation of it in `key_file`.
+
+        `local` permits Unix sockets, as in `Channel.connect`.
+        """
         self.link = Link(has_proxy=bool(key.proxy), bandwidth=Bandwidth(bandwidth_max) if bandwidth_max else None)
         self.proxy = key.proxy
         self.connect_s = 0.0  # the shortest time that a new connection has taken, or 0 before the first one
         self.relays: dict[str, str] = {}  # by the address of a leader: the follower through which it is reached
         self._key = key
         self._key_file = key_file
+        self._local = local
         self._clock = clock
         self._lock = threading.Lock()
         self._idle: dict[tuple[str, bool], list[tuple[float, Channel]]] = {}
@@ -196,7 +206,9 @@ class ChannelPool:
         while True:
             key = self._key
             try:
-                return Channel.connect(address, key, deadline, bulk=bulk, via=via, bandwidth=self.link.bandwidth)
+                return Channel.connect(
+                    address, key, deadline, bulk=bulk, via=via, bandwidth=self.link.bandwidth, local=self._local
+                )
             except (AuthenticationFailed, TokenInvalid) as error:
                 if self.has_newer_key(key):
                     continue
@@ -400,8 +412,9 @@ class ClusterAccess:
 class ReadRules:
     """Options for reading chunks. They affect performance only; all reads are verified against checksums.
 
-    `local` reads replicas on this machine directly from their files. `hedged` sends a request to a second replica when
-    the first is slow. `rack` is the client's rack ("" if unknown); replicas in that rack are preferred.
+    `local` reads replicas on this machine directly from their files, and replaces TLS to their servers with a Unix
+    socket, also for writes. `hedged` sends a request to a second replica when the first is slow. `rack` is the client's
+    rack ("" if unknown); replicas in that rack are preferred.
     """
 
     local: bool = True

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Final, NamedTuple, Self
 
-from dfs.errors import ConnectionFailed, DfsError, InternalError, NotFound, ProtocolError
+from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError, InternalError, NotFound, ProtocolError
 from dfs.net.blocking.pacing import Bandwidth
 from dfs.net.blocking.stream import KERNEL_WAIT_MAX_S, SocketStream
 from dfs.net.frames import PREFIX_SIZE, TYPE_CODE, FrameHead, decode_prefix, encode_frame, whole_frame
@@ -22,15 +22,20 @@ from dfs.net.security.auth import ClusterKey
 from dfs.net.security.caller import NODE, Caller
 from dfs.net.security.handshake import Handshake, admission
 from dfs.net.security.port import BUSY, EVICTED, Eviction, Peer, Port
+from dfs.net.sockets import is_own_address
 from dfs.rules.checksum import Buffer
 from dfs.runtime.clock import NOW, Deadline, StallTimeout
 from dfs.system.sockets import MSG_MORE, wait_ready
+lazy from dfs.net.blocking.unix_stream import UnixStream, port_name
 
 SKIP_PIECE_SIZE = 64 * 1024  # bytes discarded per read
 CLOSE_REASON_TIMEOUT_S = 1.0  # for sending the reason why a connection is closed
 PROGRESS_TIMEOUT_S = 30.0  # for sending a `Progress`, which waits only if the peer has left thousands unread
+UNIX_TIMEOUT_S = 0.5  # for the handshake on a Unix socket, before falling back to TCP
+UNIX_RETRY_S = 10.0  # delay before a Unix socket that did not answer is tried again
 NOTHING: Final = memoryview(b"")
 _PROGRESS: Final = Progress.type_code.to_bytes(2, "little")
+_unix_retry_s: dict[str, float] = {}  # by an address of this machine: when that delay ends
 
 
 class Received(NamedTuple):
@@ -95,8 +100,12 @@ class Channel:
         bulk: bool = False,
         via: str = "",
         bandwidth: Bandwidth | None = None,
+        local: bool = True,
     ) -> Channel:
         """Return an authenticated connection. `bulk` tunes it for throughput.
+
+        A direct bulk connection that would use TLS uses the server's Unix socket instead, if this machine has it and
+        `local` permits. Loopback TCP without TLS is just as fast.
 
         With `via`, the follower at that address relays the connection, and its refusal is raised. Authentication and
         TLS remain end to end.
@@ -107,7 +116,9 @@ class Channel:
         dial = partial(SocketStream.connect, address, deadline, is_bulk=bulk, proxy=key.proxy, bandwidth=bandwidth)
         if via:
             dial = partial(cls._dial_through, via, address, key, deadline, bandwidth)
-        stream, peer_level = dialled_stream(dial, address, key, deadline)
+        may_be_local = local and bulk and key.encryption.dials_tls and not (via or key.proxy or bandwidth)
+        found = _dial_locally(address, key, deadline) if may_be_local else None
+        stream, peer_level = found or dialled_stream(dial, address, key, deadline)
         channel = cls(stream)
         channel.key, channel.via, channel.peer_level = key, via, peer_level
         return channel
@@ -398,6 +409,10 @@ class Channel:
     # --- state --------------------------------------------------------------------------------------
 
     @property
+    def is_encrypted(self) -> bool:
+        return self._stream.is_encrypted
+
+    @property
     def is_broken(self) -> bool:
         """Whether the stream is closed, lost or in the middle of a payload, and cannot be used for another call."""
         stream = self._stream
@@ -447,10 +462,7 @@ def accept_stream(
     `address` is the configured address of the listening port. The caller must remove the stream from `port` later.
     """
     port = port or Port(key, address)
-    endpoint = stream.endpoint(is_ours=True)
-    if stream.is_local and key.encryption.is_required:
-        address = ""  # this name is the same on every machine, so its proof could be relayed over the network
-    handshake = key.acceptor((endpoint, address or endpoint), is_encrypted=False, is_local=stream.is_local)
+    handshake = key.acceptor(stream.endpoints(address, is_ours=True), is_encrypted=False, is_local=stream.is_local)
     with _closing_on_error(stream, handshake):
         is_encrypted = stream.starts_with_tls(deadline)
         binding = stream.start_tls(deadline, is_server=True) if is_encrypted else ""
@@ -482,7 +494,7 @@ def dialled_stream[StreamT: SocketStream](
     """
     while True:
         stream = dial()
-        handshake = key.initiator((stream.endpoint(is_ours=False), address), is_encrypted=False)
+        handshake = key.initiator(stream.endpoints(address, is_ours=False), is_encrypted=False)
         if key.encryption.dials_tls and not stream.is_local:
             with _closing_on_error(stream, handshake):
                 binding = stream.start_tls(deadline, is_server=False)
@@ -496,6 +508,22 @@ def dialled_stream[StreamT: SocketStream](
             key.encryption.dials_tls = True
         else:
             return stream, handshake.peer_level
+
+
+def _dial_locally(address: str, key: ClusterKey, deadline: Deadline) -> tuple[SocketStream, int] | None:
+    """Connect to the Unix socket of a port on this machine, as `dialled_stream` does, or return None.
+
+    No error is reported, because any process may own the socket. If the server has refused, it does so again over TCP.
+    """
+    if time.monotonic() < _unix_retry_s.get(address, 0.0) or not is_own_address(address):
+        return None
+    attempt = Deadline.after(min(UNIX_TIMEOUT_S, deadline.remaining_s() / 4))
+    try:
+        return dialled_stream(partial(UnixStream.dial, port_name(address), address, attempt), address, key, attempt)
+    except DfsError as error:
+        if isinstance(error, DeadlineExceeded):
+            _unix_retry_s[address] = time.monotonic() + UNIX_RETRY_S
+        return None
 
 
 def _run_handshake(stream: SocketStream, handshake: Handshake, deadline: Deadline) -> None:

@@ -162,6 +162,11 @@ class SocketStream:
             self.close()
             raise self._lost(error) from None
 
+    def endpoints(self, configured: str, *, is_ours: bool) -> tuple[str, str]:
+        """Return the names for the proofs of a handshake without TLS. `is_ours` means that this side has accepted."""
+        endpoint = self.endpoint(is_ours=is_ours)
+        return endpoint, configured or endpoint
+
     # --- TLS ------------------------------------------------------------------------------------------
 
     def starts_with_tls(self, deadline: Deadline) -> bool:
@@ -459,7 +464,8 @@ class SocketStream:
         if not reads_only:
             self.is_broken = True
         with self._close_lock:  # after `close`, the file descriptor may belong to another socket
-            self._shut(socket.SHUT_RD if reads_only else socket.SHUT_RDWR)
+            if not self.is_closed:
+                self._shut(socket.SHUT_RD if reads_only else socket.SHUT_RDWR)
 
     def _shut(self, how: int) -> None:
         with contextlib.suppress(OSError):  # already disconnected or closed
@@ -472,7 +478,7 @@ class SocketStream:
                 return
             self.is_closed = self.is_broken = True
             self._shut(socket.SHUT_RDWR)  # close alone would not wake a thread that is blocked on the socket
-            self._socket.close()
+        self._socket.close()  # without the lock, because discarding a descriptor that the peer has sent can block
 
     # --- the kernel's timeouts and errors ---------------------------------------------------------------
 

@@ -165,6 +165,7 @@ class ClusterKey:
             secrets.token_bytes(NONCE_SIZE),
             endpoints=endpoints,
             is_encrypted=is_encrypted,
+            is_local=is_local,
             identity=Caller(secret_number=current.number),
             find_key=self.handshake_key_of,
             accepts_plaintext=is_local or not self.encryption.is_required,

@@ -13,13 +13,14 @@ is not the one that the initiator dialled. Inside TLS the endpoint is the SHA-25
 binding, RFC 5929), so the proofs fail if anything between the two sides terminates TLS.
 
 In plaintext the endpoint has two names, of which one must match. The socket address matches for aliases, multihomed
-machines and wildcard listeners. It has no link-local scope, and an IPv4-mapped address is written as IPv4; a local
-socket uses its name and the boot ID. The configured address matches behind NAT. The daemon's name cannot serve, because
-a chunk write identifies servers only by address. The unbound proof grants no access: it lets the initiator tell a wrong
-secret from a wrong endpoint.
+machines and wildcard listeners. It has no link-local scope, and an IPv4-mapped address is written as IPv4. The
+configured address matches behind NAT. The daemon's name cannot serve, because a chunk write identifies servers only by
+address. On a Unix socket the endpoint names the connection (dfs.net.blocking.unix_stream). The unbound proof grants no
+access: it lets the initiator tell a wrong secret from a wrong endpoint.
 
 The initiator's hello names a secret by its number, and optionally an access key derived from it. The acceptor proves
-the same one. An access key requires TLS, and then receives one more message: its admission, or the reason for refusal.
+the same one. An access key requires TLS or a Unix socket, and then receives one more message: its admission, or the
+reason for refusal.
 
 Each hello announces the highest feature level of the sender's release, and the lowest that it demands of the peer.
 Releases up to 0.7.0 send 1 in both fields, and accept any higher announcement. An acceptor refuses an initiator by
@@ -104,7 +105,7 @@ class Handshake:
 
     `nonce` is NONCE_SIZE random bytes that are never reused. `endpoints` are two names for the acceptor's end of the
     connection; at least one must match a name that the peer uses. Inside TLS (`is_encrypted`), both are the hash of
-    the acceptor's certificate. `level` is the feature level to announce.
+    the acceptor's certificate. `is_local` means a Unix socket. `level` is the feature level to announce.
 
     `identity` names the secret or access key to which `key` belongs. The listening side calls `find_key` for any other
     that the peer names. If `caller` is an access key once it is done, the listening side must send `admission`.
@@ -120,6 +121,7 @@ class Handshake:
         endpoints: tuple[str, str],
         level: int = LEVEL,
         is_encrypted: bool = False,
+        is_local: bool = False,
         identity: Caller = NODE,
         find_key: Callable[[Caller], bytes | None] = lambda _: None,
         accepts_plaintext: bool = True,
@@ -132,6 +134,7 @@ class Handshake:
         self._cluster = cluster.encode()
         self._endpoints = [b"at " + endpoint.encode() for endpoint in endpoints]
         self._accepts_plaintext = accepts_plaintext
+        self._accepts_keys = is_encrypted or is_local
         self._find_key = find_key
         self._admission_size: int | None = None
         self._flags = 0  # of the acceptor's hello; trusted only after its proof
@@ -272,7 +275,7 @@ class Handshake:
         named = Caller(b"" if peer.key_id == _NODE else peer.key_id, peer.generation, peer.secret_number)
         if named == self.identity:
             return
-        if (named.generation or not named.is_node) and (named.is_node or not self.is_encrypted):
+        if (named.generation or not named.is_node) and (named.is_node or not self._accepts_keys):
             self._refusal = AuthenticationFailed("the peer named an access key that is invalid or sent without TLS")
         elif (key := self._find_key(named)) is None:
             self._refusal = AuthenticationFailed(

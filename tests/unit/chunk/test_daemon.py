@@ -147,6 +147,9 @@ def test_local_socket_follows_the_configuration(config: ClusterConfig, is_open: 
     deadline = Deadline.after(20)
     try:
         connected(server.address, key, deadline).close()
+        tls_key = ClusterKey.load(config.secret_file, config.name, encrypt=True)
+        with Channel.connect(server.address, tls_key, deadline, bulk=True) as channel:
+            assert channel.is_encrypted != is_open
         identity = json.loads((server.data_dirs[0] / IDENTITY_FILE).read_text("utf-8"))
         server_id = ServerId(bytes.fromhex(identity["server_id"]))
         if is_open:
