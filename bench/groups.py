@@ -74,7 +74,7 @@ def measure(plan: Plan, take_turn: Callable[[], None] | None = None) -> Report:
     calibrations: list[Calibration] = []
     parent = directory_with_space(plan.disk_size() * (1 if take_turn is None else 2))  # a pair shares the disk
     for is_unsynced, names in groupby(plan.groups, UNSYNCED.__contains__):
-        with cluster_in(parent, plan.network, fsync="no" if is_unsynced else "yes") as cluster:
+        with cluster_in(parent, plan.network, fsync="no" if is_unsynced else "yes", encrypt="yes") as cluster:
             for group in names:
                 with _site(plan, cluster, cluster.folder.parent / group, take_turn) as site:
                     found, probes = run_group(group, GROUPS[group], site, plan.keys)
@@ -102,7 +102,7 @@ def cluster_in(
         masters=MASTERS,
         chunk_servers=chunk_servers,
         chunk_size=64 * MIB,
-        settings={"encrypt": "no", **SETTINGS, **settings},  # as on loopback; bench.workloads.tls measures TLS
+        settings={"encrypt": "no", **SETTINGS, **settings},  # as on loopback
         hosts={name: host.address for name, host in hosts.items()},
         launchers={name: host.launcher() for name, host in hosts.items()} if network.servers else None,
         has_metrics=True,

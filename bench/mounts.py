@@ -3,7 +3,8 @@
 It needs root, an idle machine, and the Debian packages that `--help` lists. Each peer has a module in bench/harness,
 which describes its configuration and the evidence for what it syncs.
 
-All mounts run in another network namespace than the servers, so all data travels over TCP. For loopback, a bridge
+All mounts run in another network namespace than the servers, so all data travels over TCP. dfs encrypts it, as on
+several machines; the peers do not by default. For loopback, a bridge
 connects the namespaces. For the delay, each server has its own namespace too, and a relay holds every IP packet of all
 systems, including those between servers. The relay shares the CPUs with them, which slows large transfers. The round
 trip is the median of a TCP ping-pong while the clusters are idle.
@@ -105,7 +106,10 @@ def measure(sizes: Sizes, jobs: Collection[str], subjects: Collection[str], link
         spread(Path(directory))
         inputs = prepare(Path(directory, "inputs"), sizes)
         for link in dict.fromkeys(links):
-            with _network(LINKS[link]) as network, cluster_in(Path(directory), network, fsync="yes") as cluster:
+            with (
+                _network(LINKS[link]) as network,
+                cluster_in(Path(directory), network, fsync="yes", encrypt="yes") as cluster,
+            ):
                 site = Site(cluster, cluster.folder.parent, None, sizes, network)
                 with _mounters(site, subjects) as mounters:
                     found, probes = run_group(link, partial(compared, mounters, jobs, inputs), site)

@@ -79,6 +79,7 @@ class Machine(msgspec.Struct, frozen=True):
     file_system: str
     python: str
     is_python_optimized: bool = False  # it reports a build with profile-guided optimization
+    openssl: str = ""  # name and version
 
 
 class Report(msgspec.Struct, frozen=True):
@@ -91,7 +92,6 @@ class Report(msgspec.Struct, frozen=True):
     figures: tuple[Figure, ...]
     calibrations: tuple[Calibration, ...]
     peer: str = ""  # name of the file system that dfs is compared with
-    peer_note: str = ""  # its configuration
     memory_per_file: float = 0.0  # resident bytes of a master; 0 if not measured
     round_trips_s: dict[str, float] = msgspec.field(default_factory=dict)  # by group, if measured
     schema: int = SCHEMA

@@ -8,6 +8,7 @@ import fcntl
 import os
 import platform
 import resource
+import ssl
 import statistics
 import struct
 import subprocess
@@ -188,6 +189,7 @@ def describe(directory: Path) -> Machine:
         file_system=file_system(directory),
         python=platform.python_version(),
         is_python_optimized="--enable-optimizations" in (sysconfig.get_config_var("CONFIG_ARGS") or ""),
+        openssl=" ".join(ssl.OPENSSL_VERSION.split()[:2]),
     )
 
 

@@ -4,6 +4,7 @@ import sys
 from collections.abc import Callable, Container, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from bench.demo import PRODUCTION
@@ -100,10 +101,6 @@ class Site:
         """Whether a paired run includes this measurement. It skips baselines and prefers remote clients."""
         return key.subject.startswith(DFS) and not (key.subject == COLOCATED and self.network.clients)
 
-    def settle(self) -> None:
-        if self.sizes.is_settled:
-            settle(self.directory)
-
 
 Group = Callable[[Site], AbstractContextManager[Sequence[Measure]]]
 
@@ -112,30 +109,39 @@ def run_group(
     name: str, group: Group, site: Site, keys: Container[Key] | None = None
 ) -> tuple[list[Figure], list[Calibration]]:
     """Run a group's measurements, or only those in `keys`. Return the results and the probes of the machine."""
-    samples: dict[Key, list[float]] = {}
-    measured: dict[Key, Measure] = {}
-    watch, calibrations = Watch(site.directory), []
     with group(site) as measures:
-        for round_ in site.sizes.all_rounds:
-            site.settle()
-            calibrations.append(watch.calibrate(name))
-            for measure in measures:
-                if keys is not None and measure.key not in keys:
-                    continue
-                if site.take_turn is not None:
-                    if not site.is_paired(measure.key):
-                        continue
-                    site.take_turn()
-                site.settle()
-                rate = measure.run(round_)
-                print_result(name, round_, site.sizes.rounds, measure, rate)
-                if round_ >= 0:
-                    samples.setdefault(measure.key, []).append(rate)
-                    measured[measure.key] = measure
-        site.settle()
+        chosen = [measure for measure in measures if keys is None or measure.key in keys]
+        if site.take_turn is not None:
+            chosen = [measure for measure in chosen if site.is_paired(measure.key)]
+        return run_rounds(name, chosen, site.sizes, site.directory, site.take_turn)
+
+
+def run_rounds(
+    name: str,
+    measures: Sequence[Measure],
+    sizes: Sizes,
+    directory: Path,
+    take_turn: Callable[[], None] | None = None,
+) -> tuple[list[Figure], list[Calibration]]:
+    """Run all rounds of the measurements. `directory` is on the disk that they use."""
+    samples: dict[Key, list[float]] = {measure.key: [] for measure in measures}
+    watch, calibrations = Watch(directory), []
+    flush = partial(settle, directory) if sizes.is_settled else lambda: None
+    for round_ in sizes.all_rounds:
+        flush()
         calibrations.append(watch.calibrate(name))
+        for measure in measures:
+            if take_turn is not None:
+                take_turn()
+            flush()
+            rate = measure.run(round_)
+            print_result(name, round_, sizes.rounds, measure, rate)
+            if round_ >= 0:
+                samples[measure.key].append(rate)
+    flush()
+    calibrations.append(watch.calibrate(name))
     noisy = verdict(calibrations)
-    figures = [Figure(name, key, one.unit, tuple(samples[key]), noisy, one.cost()) for key, one in measured.items()]
+    figures = [Figure(name, one.key, one.unit, tuple(samples[one.key]), noisy, one.cost()) for one in measures]
     return figures, calibrations
 
 

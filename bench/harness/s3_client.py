@@ -4,6 +4,7 @@ import base64
 import hashlib
 import hmac
 import re
+import ssl
 import time
 from collections.abc import Iterator, Sequence
 from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnection
@@ -33,7 +34,7 @@ class S3Server(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     url: Annotated[str, msgspec.Meta(pattern=r"^https?://[^/?#@\s]+/?$")]
     access_key: Text
     secret_key: Text
-    note: str = ""  # its redundancy and durability settings, for the page
+    certificate: str = ""  # a PEM file that its clients trust
     region: Text = "us-east-1"
     network_namespace: str = ""  # which its clients enter
 
@@ -59,7 +60,10 @@ class BucketClient:
     def __init__(self, server: S3Server, bucket: str) -> None:
         url = urlsplit(server.url)
         self._name, self._host, self._bucket = server.name, url.netloc, bucket
-        self._connection = (HTTPSConnection if url.scheme == "https" else HTTPConnection)(url.netloc, timeout=TIMEOUT_S)
+        self._connection = HTTPConnection(url.netloc, timeout=TIMEOUT_S)
+        if url.scheme == "https":
+            context = ssl.create_default_context(cafile=server.certificate or None)
+            self._connection = HTTPSConnection(url.netloc, timeout=TIMEOUT_S, context=context)
         self._time = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
         self._scope = f"{self._time[:8]}/{server.region}/s3/aws4_request"
         self._signing_key = f"AWS4{server.secret_key}".encode()

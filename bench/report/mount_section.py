@@ -47,6 +47,7 @@ def write(report: Report, path: Path) -> None:
 def section(report: Report, chart: str) -> str:
     round_trips = " and ".join(f"{seconds * 1000:.2f} ms ({link})" for link, seconds in report.round_trips_s.items())
     guarantees = (
+        "dfs encrypts all traffic with TLS, as it does by default on several machines. The peers encrypt nothing.",
         f"dfs syncs data and metadata before it acknowledges `close` or `fsync`. Its {MASTERS} masters fail over.",
         f"With [write-back](mount.md#write-back) (`{RELAXED_OPTIONS}`), it syncs at `fsync`, not at `close`.",
         *(f"{peer.NAME} {peer.GUARANTEES}" for peer in PEERS.values()),
@@ -185,6 +186,7 @@ def _labels(report: Report) -> dict[str, str]:
     large = f"{sizes['large'] // MIB:,} MiB"
     labels = {
         everyday.UNTAR: f"`tar x`, {sizes['sources']:,} source files",
+        everyday.UNTAR_PARALLEL: f"The same files by {everyday.PARALLEL} `tar x` at once",
         everyday.RSYNC: "`rsync -a` of the same tree",
         everyday.READ_TREE: "Read the tree (`diff -r`)",
         everyday.READ_AGAIN: "Read the tree again",

@@ -128,7 +128,7 @@ def _library_section(report: Report) -> list[str]:
         ),
         table(("Operation", "dfs", "Local disk", "Ratio (range)"), cells),
         paragraph(
-            f"The cluster has {MASTERS} masters and {CHUNK_SERVERS} chunk servers, and the clients {reads}. "
+            f"The cluster has {MASTERS} masters and {CHUNK_SERVERS} chunk servers with TLS, and the clients {reads}. "
             f"{origin(report)} To reproduce them, run as root:"
         ),
         "```sh\nmake performance\n```",

@@ -1,25 +1,24 @@
 """Renders the S3 section of the performance page from a report of `python -m bench s3`."""
 
-from collections.abc import Callable
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
 from bench.groups import CHUNK_SERVERS, MASTERS
 from bench.harness.aims import DFS
 from bench.harness.figures import Figure, Report
-from bench.report.markdown import (
-    HAND_WRITTEN,
-    S3_SECTION,
-    bullet_list,
-    median_cell,
-    paragraph,
-    rate_cell,
-    ratio_cell,
-    table,
-)
+from bench.harness.s3_servers import GATEWAY_OPTIONS, MINIO_NODES
+from bench.report.markdown import HAND_WRITTEN, S3_SECTION, median_cell, paragraph, ratio_cell, table
 from bench.report.table import origin
 
-GATEWAY_OPTIONS: Final = ("--no-request-log",)  # MinIO and SeaweedFS log no requests by default
+SETUPS: Final = {
+    "server": "**One drive.** `dfs server` and `minio server` run with their defaults: one synced copy, and HTTP.",
+    "cluster": (
+        f"**Clusters.** Both use HTTPS, and TLS between their processes. dfs has {MASTERS} masters, {CHUNK_SERVERS} "
+        f"chunk servers and a [gateway](s3.md) with `{' '.join(GATEWAY_OPTIONS)}`. MinIO has {MINIO_NODES} nodes with "
+        "2+2 erasure coding, so it syncs 2 bytes where dfs syncs 3."
+    ),
+}
 
 
 def write(report: Report, path: Path) -> None:
@@ -31,39 +30,33 @@ def write(report: Report, path: Path) -> None:
 
 
 def section(report: Report) -> str:
-    summary = "The ratio compares the [S3 gateway](s3.md) with the fastest other server in that row."
-    servers = (
-        (
-            f"dfs: {MASTERS} masters, {CHUNK_SERVERS} chunk servers and 3 synced replicas. The gateway runs with "
-            f"`{' '.join(GATEWAY_OPTIONS)}`, and reads large objects directly from the replica files on its machine."
-        ),
-        *report.peer_note.splitlines(),
-    )
-    has_ratios = any(figure.key.subject != DFS for figure in report.figures)
     blocks = (
         "## S3",
-        paragraph(summary),
-        results_table(report, rate_cell if report.is_noisy and not has_ratios else median_cell),
-        bullet_list(servers),
-        paragraph(f"{origin(report)} To reproduce them, start the peers as bench/s3.py describes, and run:"),
-        "```sh\npython -m bench s3 --peers peers.toml --page docs/reference/performance.md\n```",
+        *results(report),
+        paragraph(f"{origin(report)} To reproduce them, run `make programs`, and as root:"),
+        "```sh\npython -m bench s3 --page docs/reference/performance.md\n```",
     )
     return "\n\n".join(blocks)
 
 
-def results_table(report: Report, cell: Callable[[Figure], str] = rate_cell) -> str:
-    """Return one row for each workload and number of clients, and one column for each server."""
-    peers = list(dict.fromkeys(figure.key.subject for figure in report.figures if figure.key.subject != DFS))
+def results(report: Report) -> list[str]:
+    """Return the description and the table of each comparison that was measured."""
+    blocks = []
+    for setup, description in SETUPS.items():
+        if figures := [figure for figure in report.figures if figure.group == setup]:
+            blocks += [paragraph(description), results_table(figures)]
+    return blocks
+
+
+def results_table(figures: Sequence[Figure]) -> str:
+    """Return one row for each workload and number of clients, with the ratio to the fastest peer in that row."""
+    peers = list(dict.fromkeys(figure.key.subject for figure in figures if figure.key.subject != DFS))
     rows: dict[tuple[str, int], dict[str, Figure]] = {}
-    for figure in report.figures:
+    for figure in figures:
         rows.setdefault((figure.key.workload, figure.key.clients), {})[figure.key.subject] = figure
     cells = []
-    for (workload, clients), figures in rows.items():
-        row = [workload, str(clients), *(cell(figures[name]) for name in (DFS, *peers))]
-        if peers:
-            fastest = max((figures[name] for name in peers), key=lambda figure: figure.median)
-            row.append(
-                ratio_cell([own / peer for own, peer in zip(figures[DFS].samples, fastest.samples, strict=True)])
-            )
-        cells.append(row)
-    return table(["Request", "Clients", DFS, *peers, *(["Ratio (range)"] if peers else [])], cells)
+    for (workload, clients), row in rows.items():
+        fastest = max((row[name] for name in peers), key=lambda figure: figure.median)
+        ratios = [own / peer for own, peer in zip(row[DFS].samples, fastest.samples, strict=True)]
+        cells.append([workload, str(clients), *(median_cell(row[name]) for name in (DFS, *peers)), ratio_cell(ratios)])
+    return table(["Request", "Clients", DFS, *peers, "Ratio (range)"], cells)

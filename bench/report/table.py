@@ -126,7 +126,7 @@ def origin(report: Report) -> str:
 def machine_line(machine: Machine) -> str:
     return (
         f"{machine.cpus} CPUs ({machine.cpu}), {machine.memory / GIB:.0f} GiB, Linux {machine.kernel}, "
-        f"{machine.file_system}, Python {machine.python}"
+        f"{machine.file_system}, Python {machine.python}, {machine.openssl}"
     )
 
 

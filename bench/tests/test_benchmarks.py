@@ -20,6 +20,7 @@ from bench.harness.figures import Report
 from bench.harness.network import is_permitted, network_namespaces
 from bench.harness.peers import PEERS
 from bench.harness.rounds import SETTINGS, TINY
+from bench.harness.s3_servers import minio_name
 from bench.harness.targets import DfsTarget, Endpoint, clients_of
 from bench.report import page
 from bench.scale import erasure, versions
@@ -213,9 +214,10 @@ def test_drain_collects_garbage_that_a_metadata_backup_pins(tmp_path: Path) -> N
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.skipif(not Path(sys.prefix, "programs/bin/minio").exists(), reason="requires MinIO; run: make programs")
+@pytest.mark.skipif(not REMOTE, reason="requires root and iproute2")
 def test_s3_benchmark_measures_a_peer_and_deletes_only_its_own_bucket(tmp_path: Path) -> None:
-    peers, json, path = tmp_path / "peers.toml", tmp_path / "bench.json", tmp_path / "performance.md"
-    path.write_text("# Performance\n", encoding="utf-8")
+    peers, json = tmp_path / "peers.toml", tmp_path / "bench.json"
     with (
         ClusterUnderTest(tmp_path, masters=1, chunk_servers=1, settings={"replication": "1"}) as cluster,
         cluster.client() as client,
@@ -225,16 +227,15 @@ def test_s3_benchmark_measures_a_peer_and_deletes_only_its_own_bucket(tmp_path: 
         key = new_credentials(client, "bench")
         settings = {"name": "Peer 1.0", "url": peer.url, "access_key": key.access_key, "secret_key": key.secret_key}
         lines = [f'{name} = "{value}"' for name, value in settings.items()]
-        peers.write_text("\n".join(("[[peer]]", *lines, 'note = "one replica."')), encoding="utf-8")
-        with started(tmp_path, "s3", "--peers", str(peers), "--json", str(json), "--page", str(path)) as run:
-            _, error = run.communicate(timeout=280)
-        report, text = published(run, error, json, path)
+        peers.write_text("\n".join(("[[peer]]", *lines)), encoding="utf-8")
+        with started(tmp_path, "s3", "--peers", str(peers), "--json", str(json)) as run:
+            text, error = run.communicate(timeout=280)
+        assert run.returncode == 0, error
         assert [entry.path for entry in client.list("/")] == ["other"]
-    figures = report.figures
-    assert len({figure.key for figure in figures}) == 7 * 2 * 2  # requests, numbers of clients, servers
+    figures = Report.load(json).figures
+    assert len({(figure.group, figure.key) for figure in figures}) == 16 * (2 + 3)  # rows, servers of both setups
     assert min(figure.median for figure in figures) > 0
-    assert "| Request | Clients | dfs | Peer 1.0 | Ratio (range) |" in text
-    assert "- Peer 1.0: one replica.\n" in text
+    assert f"| Request | Clients | dfs | {minio_name()} | Peer 1.0 | Ratio (range) |" in text
     assert key.secret_key not in text + json.read_text(encoding="utf-8") + error
     assert list(tmp_path.glob("dfs-*")) == []
 

@@ -133,8 +133,7 @@ def test_published_page_has_the_text_of_the_generators() -> None:
     [
         (page.write, [replace(OWN, key=Key("mkdir", "dfs"))], "(400-3,000)"),
         (mount_section.write, ALL, "(1.00-2.00)"),
-        (s3_section.write, [OWN], "(400-3,000)"),
-        (s3_section.write, [OWN, PEER], "(1.00-2.00)"),
+        (s3_section.write, [replace(figure, group="server") for figure in (OWN, PEER)], "(1.00-2.00)"),
     ],
 )
 def test_a_noisy_run_is_published_with_ranges_and_says_so(tmp_path, write, figures, ranged, noisy):
@@ -157,13 +156,13 @@ def test_invalid_report_leaves_the_page_unchanged(tmp_path: Path) -> None:
 
 def s3_report(*own: float) -> Report:
     rates = {"dfs": own, "Steady 1.0": (200.0, 400.0, 100.0), "Erratic 2.0": (50.0, 900.0, 60.0)}
-    return report(*(Figure("s3", Key("GET 1 MiB", name, 8), "MiB", samples) for name, samples in rates.items()))
+    return report(*(Figure("cluster", Key("GET 1 MiB", name, 8), "MiB", samples) for name, samples in rates.items()))
 
 
 def test_s3_row_compares_each_round_with_the_peer_that_has_the_highest_median() -> None:
-    heading, _, row = s3_section.results_table(s3_report(100.0, 800.0, 150.0)).splitlines()
+    heading, _, row = s3_section.results_table(s3_report(100.0, 800.0, 150.0).figures).splitlines()
     assert heading == "| Request | Clients | dfs | Steady 1.0 | Erratic 2.0 | Ratio (range) |"
-    assert row.startswith("| GET 1 MiB | 8 | 150 MiB/s (100-800) | 200 MiB/s (100-400) |")
+    assert row.startswith("| GET 1 MiB | 8 | 150 MiB/s | 200 MiB/s |")
     assert row.endswith("| **1.50** (0.50-2.00) |")
 
 

@@ -5,6 +5,7 @@ a mount with `RELAXED_OPTIONS` and on the peer, and later jobs use the files of 
 master calls of each job are counted. The group is skipped without root and FUSE.
 """
 
+import math
 import os
 import random
 import shutil
@@ -14,7 +15,9 @@ import sys
 import sysconfig
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
+from itertools import batched
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -29,6 +32,8 @@ from dfs.config import MIB
 from dfs.testing.cluster import ClusterUnderTest
 
 UNTAR: Final = f"{MOUNTED}tar x"
+PARALLEL: Final = 4
+UNTAR_PARALLEL: Final = f"{MOUNTED}{PARALLEL} x tar x"
 READ_TREE: Final = f"{MOUNTED}diff -r"
 READ_AGAIN: Final = f"{MOUNTED}diff -r again"
 RSYNC: Final = f"{MOUNTED}rsync -a"
@@ -45,7 +50,7 @@ ROWS_PER_COMMIT: Final = 25  # the table has this many rows for each timed commi
 
 
 class Inputs(NamedTuple):
-    """A local directory that holds `tree`, `tree.tar`, `repo` and `large`, and the workload sizes."""
+    """A local directory that holds `tree`, its archives, `repo` and `large`, and the workload sizes."""
 
     directory: Path
     sizes: Sizes
@@ -82,6 +87,12 @@ class Job(NamedTuple):
 def untar(inputs: Inputs, work: Path, meter: Meter) -> None:
     with meter.timing(inputs.sizes.sources):
         _run(work, "tar", "xf", inputs.directory / "tree.tar")
+
+
+def untar_parallel(inputs: Inputs, work: Path, meter: Meter) -> None:
+    """Extract the source files with several processes, each of which has its own archive and directory."""
+    with meter.timing(inputs.sizes.sources), ThreadPoolExecutor(PARALLEL) as pool:
+        list(pool.map(lambda part: _run(work, "tar", "xf", inputs.directory / f"part{part}.tar"), range(PARALLEL)))
 
 
 def read_tree(inputs: Inputs, work: Path, meter: Meter) -> None:
@@ -156,6 +167,7 @@ def sqlite_commits(inputs: Inputs, work: Path, meter: Meter) -> None:
 
 JOBS: Final = (
     Job(UNTAR, "files", untar, ("tar",)),
+    Job(UNTAR_PARALLEL, "files", untar_parallel, ("tar",)),
     Job(READ_TREE, "files", read_tree, ("tar", "diff")),
     Job(READ_AGAIN, "files", read_again, ("tar", "diff")),
     Job(REMOVE, "files", remove_tree, ("tar",)),
@@ -221,6 +233,10 @@ def prepare(directory: Path, sizes: Sizes) -> Inputs:
         shutil.copy(library / name, directory / "tree" / name)
     if shutil.which("tar"):
         _run(directory, "tar", "cf", "tree.tar", "tree")
+        for part, members in enumerate(
+            batched(names[: sizes.sources], math.ceil(sizes.sources / PARALLEL), strict=False)
+        ):
+            _run(directory, "tar", "cf", f"part{part}.tar", "-C", "tree", f"--transform=s,^,part{part}/,", *members)
     if shutil.which("git"):
         repo = shutil.copytree(directory / "tree", directory / "repo")
         _run(repo, "git", "init", "-q")

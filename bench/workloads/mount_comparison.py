@@ -21,6 +21,7 @@ Mounter = Callable[[Path], AbstractContextManager[None]]  # mounts the same dire
 _BY_WORKLOAD: Final = {job.workload: job for job in everyday.JOBS}
 JOBS: Final = {
     "untar": _BY_WORKLOAD[everyday.UNTAR],
+    "parallel": _BY_WORKLOAD[everyday.UNTAR_PARALLEL],
     "rm": _BY_WORKLOAD[everyday.REMOVE],
     "rsync": _BY_WORKLOAD[everyday.RSYNC],
     "clone": _BY_WORKLOAD[everyday.CLONE],
@@ -35,7 +36,16 @@ JOBS: Final = {
 READS: Final = ("read", "reread", "read-large")
 # The jobs of a turn run on one mount without a pause, so that its caches do not expire while others are measured.
 # The tree is removed in a later turn, so that the job does not inherit the delegation under which it was extracted.
-TURNS: Final = (("untar",), ("clone", "status"), ("rm",), ("rsync",), READS, ("write-large", "overwrite"), ("sqlite",))
+TURNS: Final = (
+    ("untar",),
+    ("clone", "status"),
+    ("rm",),
+    ("parallel",),
+    ("rsync",),
+    READS,
+    ("write-large", "overwrite"),
+    ("sqlite",),
+)
 PREREQUISITES: Final = {"rm": "untar", "status": "clone", "reread": "read", "overwrite": "write-large"}
 STORED_BY: Final = {"read": "untar", "read-large": "write-large"}
 

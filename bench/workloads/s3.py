@@ -5,8 +5,9 @@ because a server frees their space in the background, during the next server's m
 
 Each client is a process with one persistent connection. It sends presigned requests with unsigned payloads, and a PUT
 is always a single request. A measurement starts requests for `Sizes.seconds` and waits for them to finish. PUTs stop
-earlier after `STORED_MAX` bytes, but each client stores at least one object. GETs read the objects of the same round
-repeatedly, from the page cache. The servers take turns on every row, and dirty pages are flushed before each turn.
+earlier after `STORED_MAX` bytes, but each client stores at least one object. GETs read the objects of the same round:
+first once, from wherever the server has left them, and then repeatedly. The servers take turns on every row, and dirty
+pages are flushed before each turn.
 """
 
 import math
@@ -20,7 +21,7 @@ from typing import Final
 from bench.demo import Failure
 from bench.harness.clients import ONCE, Done, Limit, Step, rate, run_clients
 from bench.harness.figures import Key
-from bench.harness.rounds import Measure, Site, Sizes
+from bench.harness.rounds import Measure, Sizes
 from bench.harness.s3_client import BucketClient, S3Server
 from bench.harness.signals import signals_blocked
 from dfs.config import MIB
@@ -107,17 +108,28 @@ class Bucket:
 
         return self._transfer("PUT", contents.size, clients, run)
 
-    def gets(self, contents: Contents, clients: int) -> Measure:
-        """Return the measurement that reads what `puts` has stored in the same round."""
+    def first_gets(self, contents: Contents, clients: int) -> Measure:
+        """Return the measurement that reads each object of `puts` for the first time."""
 
         def run(prefix: str) -> list[Done]:
-            def get(connection: BucketClient, client: int, n: int) -> None:
-                number = n % self._stored[prefix] * clients + client
-                contents.verify(number, connection.get(f"{prefix}{number}"), f"{self._server.name}: {prefix}{number}")
+            return self._timed(self._get(contents, clients, prefix), clients, count=self._stored[prefix])
 
-            return self._timed(get, clients, warm_ups=WARM_UP_GETS)
+        return self._transfer("First GET", contents.size, clients, run)
+
+    def gets(self, contents: Contents, clients: int) -> Measure:
+        """Return the measurement that repeatedly reads what `puts` has stored in the same round."""
+
+        def run(prefix: str) -> list[Done]:
+            return self._timed(self._get(contents, clients, prefix), clients, warm_ups=WARM_UP_GETS)
 
         return self._transfer("GET", contents.size, clients, run)
+
+    def _get(self, contents: Contents, clients: int, prefix: str) -> Operation:
+        def get(connection: BucketClient, client: int, n: int) -> None:
+            number = n % self._stored[prefix] * clients + client
+            contents.verify(number, connection.get(f"{prefix}{number}"), f"{self._server.name}: {prefix}{number}")
+
+        return get
 
     def _transfer(self, method: str, size: int, clients: int, run: Callable[[str], list[Done]]) -> Measure:
         label, unit, scale = (
@@ -141,17 +153,18 @@ class Bucket:
 
 
 @contextmanager
-def s3_requests(servers: Sequence[S3Server], parts: Collection[str], site: Site) -> Iterator[list[Measure]]:
+def s3_requests(servers: Sequence[S3Server], parts: Collection[str], sizes: Sizes) -> Iterator[list[Measure]]:
     """Create a bucket on each server, yield the measurements of `parts`, and delete the buckets."""
-    sizes = {"small": 4 * KIB, "medium": MIB, "large": site.sizes.large}
-    buffer = random.Random(0).randbytes(max(sizes.values()) + OFFSETS * ALIGNMENT)
-    contents = [Contents(buffer, size) for part, size in sizes.items() if part in parts]
-    buckets, concurrencies = [Bucket(server, site.sizes) for server in servers], (1, site.sizes.concurrency)
+    object_sizes = {"small": 4 * KIB, "medium": MIB, "large": sizes.large}
+    buffer = random.Random(0).randbytes(max(object_sizes.values()) + OFFSETS * ALIGNMENT)
+    contents = [Contents(buffer, size) for part, size in object_sizes.items() if part in parts]
+    buckets, concurrencies = [Bucket(server, sizes) for server in servers], (1, sizes.concurrency)
     measures = [
         transfer(bucket, content, clients)
         for content in contents
-        for transfer in (Bucket.puts, Bucket.gets)
+        for transfer in (Bucket.puts, Bucket.first_gets, Bucket.gets)
         for clients in concurrencies
+        if transfer is not Bucket.first_gets or (clients == 1 and content.size >= MIB)
         for bucket in buckets
     ]
     with ExitStack() as cleanup:
