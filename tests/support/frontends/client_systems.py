@@ -28,8 +28,8 @@ PORTABLE_NAMES = {
     " urandom utime walk write",
     "select": "",
     "signal": "SIGINT SIGTERM SIG_DFL SIG_IGN Signals default_int_handler getsignal signal",
-    "socket": "IPPROTO_TCP SHUT_RD SHUT_RDWR SHUT_WR SOCK_STREAM SOL_SOCKET SO_RCVBUF SO_REUSEADDR TCP_NODELAY"
-    " gaierror getaddrinfo gethostname socket",
+    "socket": "IPPROTO_TCP SHUT_RD SHUT_RDWR SHUT_WR SOCK_STREAM SOL_SOCKET SO_RCVBUF SO_REUSEADDR SO_SNDBUF"
+    " TCP_NODELAY gaierror getaddrinfo gethostname socket",
     "time": "gmtime monotonic sleep strftime time time_ns",
 }
 
