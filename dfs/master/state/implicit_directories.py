@@ -56,13 +56,12 @@ class Pruner:
     def __init__(self, parts: StateParts, root_depth: int) -> None:
         self._parts, self._root_depth = parts, root_depth
         self._marks_emptied = parts.level >= LEVEL_EMPTIED_DIRECTORIES
-        self._key_roots: frozenset[str] | None = None
 
     def delete_key(self, resolved: ResolvedPath, *, skip_trash: bool) -> None:
         """Make a directory stop being a key. It is removed as soon as it is empty, unless someone relies on it."""
         node = resolved.node
         assert isinstance(node, Directory), "not a directory"
-        if self._is_key_root(resolved.path):
+        if resolved.path in self._parts.keys.by_root:
             if self._marks_emptied and is_key(node):
                 self._mark(resolved, EMPTIED)
             return
@@ -102,7 +101,7 @@ class Pruner:
         parts = self._parts
         if USED in node.attributes.xattrs:
             return True
-        if path in parts.quotas or parts.snapshots.first_below(path) is not None or self._is_key_root(path):
+        if path in parts.quotas or parts.snapshots.first_below(path) is not None or path in parts.keys.by_root:
             return True
         return self._marks_emptied and bool(parts.schedules.of(node.inode))
 
@@ -111,8 +110,3 @@ class Pruner:
         assert node is not None, "the path does not exist"
         node.attributes, node.ctime_us = _with_marks(without_content_xattrs(node.attributes), mark), self._parts.now_us
         self._parts.namespace.changed(resolved)
-
-    def _is_key_root(self, path: str) -> bool:
-        if self._key_roots is None:
-            self._key_roots = frozenset(key.root for key in self._parts.keys)
-        return path in self._key_roots

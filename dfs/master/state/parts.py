@@ -79,7 +79,7 @@ from dfs.master.state.versions.roots import VERSIONED_ROOTS, RootTable
 from dfs.master.state.versions.sweeps import SWEEPS, SweepQueue
 from dfs.net.parts import SIZE_TOTAL_MAX
 from dfs.net.stamps import split_version
-from dfs.paths import ROOT, SNAPSHOTS_MARK, overlap, shown, split
+from dfs.paths import ROOT, SNAPSHOTS_MARK, shown, split
 from dfs.rules.feature_level import LEVEL_PRIVATE_COPIES, LEVEL_TRASHED_DIRECTORIES
 from dfs.rules.ids import ChunkHandle
 from dfs.rules.protection import staying_servers
@@ -541,7 +541,7 @@ class StateParts:
         A history that `is_restored` from a snapshot lacks the changes since then.
         """
         for root in self.versioned.below(path):
-            if self.versioned[root] and not any(overlap(root, mirror) for mirror in self.snapshots.mirrors()):
+            if self.versioned[root] and not any(self.snapshots.mirrors(root)):
                 self.versioned[root] = False
                 self.keeper.timelines.follow_state(root, is_new=is_restored)
 

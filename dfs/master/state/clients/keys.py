@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from dfs.errors import LimitExceeded, NotFound
 from dfs.master.state.table import UNCHANGED, Table, hex_field, require
+from dfs.master.state.tree.path_table import PathTable
 from dfs.net.messages import KEYS_PAGE_MAX, KeyRecord, KeyState
 from dfs.net.security.access_key import GENERATION_MAX
 from dfs.rules.ids import ID_SIZE
@@ -41,6 +42,7 @@ class KeyTable:
         self._keys: dict[bytes, KeyRecord] = {}
         self._names: dict[str, bytes] = {}  # the keys that are not revoked
         self._revocations: tuple[tuple[bytes, int], ...] | None = None  # a cache
+        self.by_root = PathTable[dict[bytes, None]]()  # the IDs of all keys, including revoked ones
 
     def __len__(self) -> int:
         return len(self._keys)
@@ -50,6 +52,10 @@ class KeyTable:
 
     def get(self, key_id: bytes) -> KeyRecord | None:
         return self._keys.get(key_id)
+
+    def covering(self, path: str) -> Iterator[KeyRecord]:
+        """Yield the keys whose directory is at or above a path."""
+        return (self._keys[key_id] for root in self.by_root.paths_above(path) for key_id in self.by_root[root])
 
     def has_name(self, name: str) -> bool:
         return name in self._names
@@ -75,8 +81,14 @@ class KeyTable:
         if old is not None:
             del self._names[old.name]
         elif len(self._keys) >= KEYS_MAX:
-            del self._keys[next(known.key_id for known in self if known.state is KeyState.REVOKED)]
-        self._keys[key.key_id] = key
+            old = self._keys.pop(next(known.key_id for known in self if known.state is KeyState.REVOKED))
+        if old is not None:
+            del self.by_root[old.root][old.key_id]
+            if not self.by_root[old.root]:
+                del self.by_root[old.root]
+        if key.root not in self.by_root:
+            self.by_root[key.root] = {}
+        self._keys[key.key_id], self.by_root[key.root][key.key_id] = key, None
         if key.state is not KeyState.REVOKED:
             self._names[key.name] = key.key_id
         self._revocations = None

@@ -10,10 +10,11 @@ import msgspec
 
 from dfs.errors import DfsError
 from dfs.master.state.table import UNCHANGED, Table, require
-from dfs.paths import is_below, split
+from dfs.master.state.tree.path_table import PathTable
+from dfs.paths import split
 from dfs.rules.erasure import Code
 
-POLICIES_MAX: Final = 1_000  # per cluster; each rename of a directory examines all of them
+POLICIES_MAX: Final = 1_000  # per cluster
 
 
 class Policy(NamedTuple):
@@ -21,19 +22,19 @@ class Policy(NamedTuple):
     after_ms: int
 
 
-class PolicyTable(dict[str, Policy]):
+class PolicyTable(PathTable[Policy]):
     """Erasure policies by path."""
 
     def nearest(self, path: str) -> str | None:
         """Return the path of the policy that applies to `path`, if any."""
-        return max((known for known in self if is_below(path, known)), key=len, default=None)
+        return max(self.paths_above(path), default=None)
 
     def rename(self, source: str, target: str) -> None:
         """Move the policies at and below a renamed directory to their new paths.
 
         That of a deleted directory is dropped if its path would exceed the limits, which the rename has not checked.
         """
-        for path in [known for known in self if is_below(known, source)]:
+        for path in self.paths_below(source):
             policy, moved = self.pop(path), target + path[len(source) :]
             if _is_valid(moved) or not _is_valid(target):  # an exchange moves through an invalid path
                 self[moved] = policy

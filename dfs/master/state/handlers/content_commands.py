@@ -261,8 +261,8 @@ def _reclaim_quotas(parts: StateParts, command: m.CommitMany | m.CommitTogether,
         return
     directories = {file.path.rpartition("/")[0] for file in command.files}
     names = len(command.files) + sum(directory.count("/") for directory in directories if command.parents)
-    for path in parts.quotas:
-        if parts.delegates.subtrees_below(path) and any(is_below(directory, path) for directory in directories):
+    for path in sorted({path for directory in directories for path in parts.quotas.paths_above(directory)}):
+        if parts.delegates.subtrees_below(path):
             limited = parts.namespace.find(path)
             assert isinstance(limited, Directory), "a file has a quota"
             parts.quotas.reclaim(path, limited, names, stored_size)

@@ -38,7 +38,9 @@ def require_delegable(parts: StateParts, command: m.AcquireDirectory) -> None:
         "another mount's delegation": any(
             delegates.holders[subtree] != command.delegate for subtree in delegates.subtrees_below(path)
         ),
-        "a quota": any(known != path and is_below(known, path) for known in (*parts.quotas, *parts.quotas.removed)),
+        "a quota": any(
+            known != path for table in (parts.quotas, parts.quotas.removed) for known in table.paths_below(path, 2)
+        ),
         "a snapshot": any(inner for inner, _ in parts.snapshots.below(path)),
         "a file under record append": bool(parts.tails.below(path)),
         "a snapshot restore": parts.restore is not None and is_below(parts.restore.path, path),

@@ -54,9 +54,8 @@ def raise_retained_step(parts: StateParts, command: m.RaiseRetainedStep) -> m.Tr
         step.raise_snapshots(*in_snapshot)
     else:
         step.raise_deleted()
-        for directory, _ in parts.snapshots.snapshot_dirs():
-            if is_below(directory, command.path):
-                step.raise_snapshots(directory, ())
+        for directory, _ in parts.snapshots.snapshot_dirs(command.path):
+            step.raise_snapshots(directory, ())
     # Long extent lists pass their factor on to the chunks after the following commands.
     has_more = step.budget <= 0 or parts.chunks.pages.has_pending
     return m.TreeStepReply(step.file_count, f"{step.tree}\0{step.after}", has_more)

@@ -45,11 +45,8 @@ def links_without_exposing(attempt: Attempt) -> bool:
     """Whether a hard link to the path lets no other key change a file that it cannot change now."""
     parts, source = attempt.parts, place_of(attempt.parts, attempt.path)
     return not any(
-        other.rights & WRITE
-        and is_below(attempt.request.target, other.root)
-        and not is_below(source, other.root)
-        and other.status(parts.calendar_ms) != "revoked"
-        for other in parts.keys
+        other.rights & WRITE and not is_below(source, other.root) and other.status(parts.calendar_ms) != "revoked"
+        for other in parts.keys.covering(attempt.request.target)
     )
 
 

@@ -22,11 +22,12 @@ from dfs.master.state import error_texts
 from dfs.master.state.clients.delegates import DelegateTable
 from dfs.master.state.error_texts import Size
 from dfs.master.state.table import UNCHANGED, Table, require
-from dfs.master.state.tree.detached import is_detached
+from dfs.master.state.tree.detached import components, is_detached
 from dfs.master.state.tree.namespace import ResolvedPath
 from dfs.master.state.tree.nodes import Directory, Node, node_below
+from dfs.master.state.tree.path_table import PathTable
 from dfs.net.parts import QuotaStatus, saturated
-from dfs.paths import is_below, join, parent, shown
+from dfs.paths import is_below, parent, shown
 from dfs.rules.formatting import shell_quote
 
 QUOTAS_MAX = 10_000  # directories with a quota
@@ -70,7 +71,7 @@ def growths(resolved: ResolvedPath, names: int, stored_size: int, *, is_inside: 
     return [Growth(resolved, names, stored_size, is_inside), *(Growth(alias, 0, stored_size) for alias in aliases)]
 
 
-class QuotaTable(dict[str, Quota]):
+class QuotaTable(PathTable[Quota]):
     """Quotas by the path of their directory."""
 
     def __init__(
@@ -85,7 +86,7 @@ class QuotaTable(dict[str, Quota]):
         self._reserved, self._delegates, self._advice = reserved, delegates, advice
         self._to_keep: dict[str, tuple[str, int, int]] = {}  # see `keeping`
         self._kept: dict[str, tuple[int, int]] = {}  # by versioned directory, for the changes that `check` has passed
-        self.removed: dict[str, RemovedQuota] = {}  # by path, oldest first
+        self.removed = PathTable[RemovedQuota]()  # oldest first
         self.is_protected = False
         self.tails_yield = False  # see `LEVEL_YIELDING_TAILS`
 
@@ -110,14 +111,6 @@ class QuotaTable(dict[str, Quota]):
             yield
         finally:
             self._to_keep, self._kept = {}, {}
-
-    def paths_below(self, path: str) -> list[str]:
-        """Return the sorted paths of the quotas at or below `path`."""
-        return sorted(known for known in self if is_below(known, path))
-
-    def paths_above(self, path: str) -> list[str]:
-        """Return the sorted paths of the quotas at or above `path`."""
-        return sorted(known for known in self if is_below(path, known))
 
     def check(self, growths: Sequence[Growth]) -> None:
         """Raise `QuotaExceeded` if the net growth of one command exceeds any quota that it affects.
@@ -255,8 +248,8 @@ class QuotaTable(dict[str, Quota]):
         """Yield the directories of a subtree at `path` whose paths have the quota of a removed directory."""
         if not isinstance(node, Directory):
             return
-        for known in self.removed if node.directory_count else self.removed.keys() & {path}:
-            inner = node_below(node, known[len(path) :].split("/")[1:]) if is_below(known, path) else None
+        for known in self.removed.paths_below(path) if node.directory_count else self.removed.keys() & {path}:
+            inner = node_below(node, known[len(path) :].split("/")[1:])
             if isinstance(inner, Directory):
                 yield known, inner
 
@@ -276,16 +269,12 @@ class QuotaTable(dict[str, Quota]):
 
     def _limited(self, growth: Growth) -> Iterator[tuple[str, Directory]]:
         """Yield (path, directory) for each ancestor directory whose quota applies to an increase in usage."""
-        resolved, path = growth.resolved, "/"
-        if is_detached(resolved.path):
-            return
-        names = resolved.path[1:].split("/")
-        for index, directory in enumerate(resolved.chain):
-            if path in self:
-                yield path, directory
-            path = join(path, names[index])
-        if growth.is_inside and path in self and isinstance(resolved.node, Directory):
-            yield path, resolved.node
+        resolved = growth.resolved
+        for path in () if is_detached(resolved.path) else self.paths_above(resolved.path):
+            if (depth := len(components(path))) < len(resolved.chain):
+                yield path, resolved.chain[depth]
+            elif growth.is_inside and isinstance(resolved.node, Directory):
+                yield path, resolved.node
 
     def set(self, path: str, quota: Quota) -> None:
         """Set a directory's quota, or remove it if both limits are 0."""
@@ -301,9 +290,8 @@ class QuotaTable(dict[str, Quota]):
 
     def set_aside(self, path: str, first_trash_id: int, next_trash_id: int) -> None:
         """Keep the quotas at and below a removed directory for `reinstate`. The IDs delimit the trash's entries."""
-        for known, removed in list(self.removed.items()):
-            if removed.is_waiting and not self.is_protected and is_below(known, path):
-                self.removed[known] = removed._replace(is_waiting=False)
+        for known in () if self.is_protected else self.removed.paths_below(path):
+            self.removed[known] = self.removed[known]._replace(is_waiting=False)
         if not (below := self.paths_below(path)):
             return
         for known in below:
@@ -311,8 +299,8 @@ class QuotaTable(dict[str, Quota]):
             self.removed[known] = RemovedQuota(self.pop(known), next_trash_id, self.is_protected)
         usable = [it for it in self.removed.items() if it[1].is_waiting or it[1].next_trash_id > first_trash_id]
         by_importance = sorted(usable, key=lambda it: it[1].is_waiting)
-        dropped = {known for known, _ in by_importance[:-REMOVED_MAX]}
-        self.removed = {known: removed for known, removed in usable if known not in dropped}
+        for known in self.removed.keys() - {known for known, _ in by_importance[-REMOVED_MAX:]}:
+            del self.removed[known]
 
     def reinstate(self, path: str, node: Node, created_count: int, trash_id: int | None = None) -> None:
         """Return quotas to a subtree that was linked at `path`, and to the `created_count` new directories above it.

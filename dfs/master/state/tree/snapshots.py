@@ -14,9 +14,10 @@ from dfs.errors import NotFound
 from dfs.master.state.table import UNCHANGED, Table, require
 from dfs.master.state.tree.namespace import descend
 from dfs.master.state.tree.nodes import Directory, Node, account
+from dfs.master.state.tree.path_table import PathTable
 from dfs.net.messages.mirrors import Origin, PullNotes
 from dfs.net.parts import SnapshotStatus, saturated
-from dfs.paths import check_name, is_below, shown
+from dfs.paths import ROOT, check_name, shown
 
 SNAPSHOTS_MAX = 10_000  # per cluster; in the worst case each one ends up holding a full copy of its tree's metadata
 NO_NOTES: Final = PullNotes()
@@ -42,7 +43,7 @@ class SnapshotTable:
     """Snapshot directories, by the path of their parent. Each has at least one snapshot."""
 
     def __init__(self) -> None:
-        self._snapshot_dirs: dict[str, SnapshotDirectory] = {}
+        self._snapshot_dirs = PathTable[SnapshotDirectory]()
         self.count = 0
         self.size = 0  # bytes of the files in all snapshots
         self.stored_size = 0
@@ -54,24 +55,28 @@ class SnapshotTable:
     def snapshot_dir(self, path: str) -> SnapshotDirectory | None:
         return self._snapshot_dirs.get(path)
 
-    def snapshot_dirs(self) -> Iterator[tuple[str, SnapshotDirectory]]:
-        """Yield (parent path, snapshot directory), sorted by path."""
-        for path in sorted(self._snapshot_dirs):
+    def snapshot_dirs(self, top: str = ROOT) -> Iterator[tuple[str, SnapshotDirectory]]:
+        """Yield (parent path, snapshot directory) at and below `top`, sorted by path."""
+        for path in self._snapshot_dirs.paths_below(top):
             yield path, self._snapshot_dirs[path]
 
-    def mirrors(self) -> Iterator[str]:
-        """Yield the directories that receive pulls, and have not been promoted."""
-        for path, found in self._snapshot_dirs.items():
-            if found.origins and not found.origins[last_pulled(found.origins)].is_promoted:
-                yield path
+    def _is_mirror(self, path: str) -> bool:
+        """Return whether a directory receives pulls, and has not been promoted."""
+        origins = self._snapshot_dirs[path].origins
+        return bool(origins) and not origins[last_pulled(origins)].is_promoted
 
     def is_in_mirror(self, path: str) -> bool:
         """Return whether the next pull would revert a change at a path."""
-        return any(is_below(path, mirror) for mirror in self.mirrors())
+        return any(map(self._is_mirror, self._snapshot_dirs.paths_above(path)))
 
-    def roots(self) -> Iterator[tuple[str, str, int, Directory]]:
-        """Yield (directory, name, created_ms, root) for each snapshot, sorted by directory and name."""
-        for path, snapshot_dir in self.snapshot_dirs():
+    def mirrors(self, path: str = ROOT) -> Iterator[str]:
+        """Yield the mirrors that overlap a path."""
+        table = self._snapshot_dirs
+        return filter(self._is_mirror, dict.fromkeys((*table.paths_above(path), *table.paths_below(path))))
+
+    def roots(self, top: str = ROOT) -> Iterator[tuple[str, str, int, Directory]]:
+        """Yield (directory, name, created_ms, root) for each snapshot at and below `top`, sorted by the first two."""
+        for path, snapshot_dir in self.snapshot_dirs(top):
             for name, root in snapshot_dir.content.entries.items():
                 assert isinstance(root, Directory), "a snapshot root is not a directory"
                 yield path, name, snapshot_dir.created_ms[name], root
@@ -105,14 +110,13 @@ class SnapshotTable:
 
     def first_below(self, path: str, *, itself: bool = True) -> str | None:
         """Return the first path below `path` that has snapshots. `path` is included if `itself` is true."""
-        found = (known for known in self._snapshot_dirs if is_below(known, path) and (itself or known != path))
-        return min(found, default=None) if self._snapshot_dirs else None
+        return next((known for known in self._snapshot_dirs.paths_below(path, 2) if itself or known != path), None)
 
     def page(self, path: str, after: tuple[str, str], limit: int) -> tuple[tuple[SnapshotStatus, ...], bool]:
         """Return up to `limit` snapshots at or below `path` that sort after `after`, and whether more follow."""
         found: list[SnapshotStatus] = []
-        for directory, name, _, _ in self.roots():
-            if is_below(directory, path) and (directory, name) > after:
+        for directory, name, _, _ in self.roots(path):
+            if (directory, name) > after:
                 if len(found) == limit:
                     return tuple(found), True
                 found.append(self.status(directory, name))
@@ -181,13 +185,12 @@ class SnapshotTable:
 
     def below(self, path: str) -> Iterator[tuple[str, Directory]]:
         """Yield (path suffix after `path`, `.snapshot` node) for each directory at or below `path` with snapshots."""
-        for known, snapshot_dir in self.snapshot_dirs():
-            if is_below(known, path):
-                yield known[len(path) :], snapshot_dir.content
+        for known, snapshot_dir in self.snapshot_dirs(path):
+            yield known[len(path) :], snapshot_dir.content
 
     def rename(self, source: str, target: str) -> None:
         """Move the snapshots at and below a renamed directory to their new paths."""
-        for path in [known for known in self._snapshot_dirs if is_below(known, source)]:
+        for path in self._snapshot_dirs.paths_below(source):
             self._snapshot_dirs[target + path[len(source) :]] = self._snapshot_dirs.pop(path)
 
     def restore_tree(self, root: Node) -> None:

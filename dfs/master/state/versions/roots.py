@@ -13,30 +13,25 @@ import msgspec
 from dfs.master.state.table import UNCHANGED, Table
 from dfs.master.state.tree.detached import components, is_detached
 from dfs.master.state.tree.nodes import Directory, Node, count_nodes, node_below
+from dfs.master.state.tree.path_table import PathTable
 from dfs.net.messages import VersioningSettings, VersioningState, old_versions_text
 from dfs.net.stamps import HISTORY, is_temporary
-from dfs.paths import ROOT, is_below, join, parent
+from dfs.paths import ROOT, join, parent
 
-ROOTS_MAX: Final = 10_000  # per cluster; each rename or removal of a directory examines all of them
+ROOTS_MAX: Final = 10_000  # per cluster
 SETTINGS_XATTR: Final = "system.dfs.versioning"
 
 
-class RootTable(dict[str, bool]):
+class RootTable(PathTable[bool]):
     """For the path of each root, whether it is *mirrored*: only pulls change its versions, and no rule applies."""
 
     def above(self, path: str) -> str | None:
         """Return the root at or above a path."""
-        if not self or is_detached(path):
-            return None
-        while path not in self:
-            if path == ROOT:
-                return None
-            path = parent(path)
-        return path
+        return None if not self or is_detached(path) else max(self.paths_above(path), default=None)
 
     def below(self, path: str) -> list[str]:
         """Return the sorted roots at or below a path."""
-        return sorted(known for known in self if is_below(known, path))
+        return self.paths_below(path)
 
     def overlapping(self, path: str) -> list[str]:
         return self.below(path) if (above := self.above(path)) is None else [above]
