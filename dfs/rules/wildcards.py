@@ -46,19 +46,31 @@ def translate(pattern: str, *, is_rsync: bool = False) -> str:
 
     With `is_rsync`, only `**` matches a slash, a class never ignores case, and a reversed range matches its start.
     """
-    character = "[^/]" if is_rsync else "."
-    parts, position = [], 0
+    blocks, position = [[""]], 0  # split at the stars that match a slash, and then at the other stars
     while match := _LEXEME.match(pattern, position):
         lexeme, position = match[0], match.end()
         if lexeme == "[" and (found := _translate_class(pattern, position, is_rsync=is_rsync)):
             members, position = found
-            part = f"(?!/)(?-i:[{members}])" if is_rsync else f"[{members}]"
-        elif lexeme.startswith("**"):
-            part = ".*"
+            blocks[-1][-1] += f"(?!/)(?-i:[{members}])" if is_rsync else f"[{members}]"
+        elif lexeme == "?":
+            blocks[-1][-1] += "[^/]" if is_rsync else "."
+        elif lexeme == "*" and is_rsync:
+            blocks[-1].append("")
+        elif lexeme.startswith("*"):
+            blocks.append([""])
         else:
-            part = {"*": f"{character}*", "?": character}.get(lexeme) or re.escape(lexeme[-1])
-        parts.append(part)
-    return "".join(parts)
+            blocks[-1][-1] += re.escape(lexeme[-1])
+    blocks[-1][-1] += r"\Z"
+    return _join(".*?", [_join("[^/]*?", block) for block in blocks])
+
+
+def _join(star: str, pieces: list[str]) -> str:
+    """Return the expression for pieces with a lazy star between them.
+
+    The earliest match of a piece leaves the most text for the rest, so an atomic group never tries a later one.
+    Otherwise, the time would grow exponentially with the number of stars.
+    """
+    return pieces[0] + "".join(f"(?>{star}{piece})" for piece in pieces[1:])
 
 
 def _translate_class(pattern: str, position: int, *, is_rsync: bool) -> tuple[str, int] | None:

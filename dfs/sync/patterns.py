@@ -9,6 +9,7 @@ is also excluded if the rules exclude it without regard to case. Ignoring case t
 
 import re
 from collections.abc import Iterable
+from functools import cached_property
 from typing import Final, NamedTuple
 
 from dfs.config import decode_text
@@ -16,6 +17,7 @@ from dfs.errors import ConfigError, InvalidArgument
 from dfs.rules import wildcards
 
 _ESCAPED_BRACKETS_OR_BACKSLASH: Final = re.compile(r"(\\\[[^\\]*\\\])|\\")
+_NOT_LITERAL: Final = re.compile(r"[*?]|[\[\\].*", re.DOTALL)  # a wildcard, or everything from a class or an escape on
 _QUOTED: Final = re.compile(r"""^'.*'$|^"|"( |$)""")  # cmd keeps single quotes, and "dir\" arrives as dir"
 _OUTSIDE_TRANSFER: Final = re.compile(r"^[A-Za-z]:([\\/]|$)|^\\\\|^~[\\/].|(^|[\\/])\.\.?([\\/]|$)")
 
@@ -30,12 +32,68 @@ class Rule(NamedTuple):
     is_included: bool
 
 
-class _Matcher(NamedTuple):
-    expression: re.Pattern[str]
-    is_included: bool
-    is_directory_only: bool
-    prefix: str  # put before the path, so that a leading `**/` also matches at the root
-    directory_suffix: str  # put after the path of a directory, so that `dir/***` also matches `dir`
+class _Wildcard:
+    """A pattern with wildcards, for paths that start with a slash. It is compiled only if a path may match."""
+
+    def __init__(self, pattern: str, *, ignores_case: bool) -> None:
+        body = pattern.strip("/")
+        start = "/" if pattern.startswith("/") else "" if body.startswith("**") else "**/"
+        self.literal = max(_NOT_LITERAL.split(body), key=len).removesuffix("/")  # every matching path contains it
+        self._source = wildcards.translate(start + body, is_rsync=True)
+        self._flags = re.DOTALL | (re.IGNORECASE if ignores_case else re.NOFLAG)
+        self._is_directory_only = pattern.endswith("/")
+        self._directory_suffix = "/" if body.endswith("***") else ""  # so that `dir/***` also matches `dir`
+
+    @cached_property
+    def _expression(self) -> re.Pattern[str]:
+        return re.compile(self._source, self._flags)
+
+    def matches(self, path: str, is_directory: bool) -> bool:
+        if is_directory:
+            return self._expression.match(path + self._directory_suffix) is not None
+        return not self._is_directory_only and self._expression.match(path) is not None
+
+
+class _Table:
+    """Numbered rules. Those without wildcards are looked up, so their number does not affect the cost of a path."""
+
+    def __init__(self, *, ignores_case: bool) -> None:
+        self._ignores_case = ignores_case
+        self._is_included: list[bool] = []  # by rule number
+        self._literals: dict[tuple[str, bool], int] = {}  # the first rule, by pattern and whether it is for a directory
+        self._depths: set[int] = set()  # the numbers of components of the literals that are not anchored
+        self._wildcards: list[tuple[int, str, _Wildcard]] = []
+
+    def _folded(self, text: str) -> str:
+        return text.upper() if self._ignores_case else text
+
+    def add(self, pattern: str, *, is_included: bool) -> None:
+        number, body = len(self._is_included), pattern.strip("/")
+        if not body:
+            raise InvalidArgument(f"the pattern {pattern!r} matches nothing; examples: '*.tmp', 'cache/', '/top/*.log'")
+        self._is_included.append(is_included)
+        if wildcards.has_magic(body):  # only then is a backslash an escape character
+            wildcard = _Wildcard(pattern, ignores_case=self._ignores_case)
+            self._wildcards.append((number, self._folded(wildcard.literal), wildcard))
+            return
+        if pattern.startswith("/"):
+            body = f"/{body}"
+        else:
+            self._depths.add(body.count("/") + 1)
+        for is_directory in (True,) if pattern.endswith("/") else (True, False):
+            self._literals.setdefault((self._folded(body), is_directory), number)
+
+    def excludes(self, path: str, is_directory: bool) -> bool:
+        path, count = f"/{path}", len(self._is_included)
+        folded = self._folded(path)
+        first = self._literals.get((folded, is_directory), count)
+        for depth in self._depths:
+            ending = "/".join(folded.rsplit("/", depth)[1:])
+            first = min(first, self._literals.get((ending, is_directory), count))
+        for number, literal, wildcard in self._wildcards:
+            if literal in folded and number < first and wildcard.matches(path, is_directory):
+                return not self._is_included[number]
+        return first < count and not self._is_included[first]
 
 
 class Rules:
@@ -43,42 +101,34 @@ class Rules:
 
     def __init__(self, rules: Iterable[Rule] = (), *, is_windows: bool = False) -> None:
         """Raise `InvalidArgument` for an invalid pattern."""
-        self._matchers: list[_Matcher] = []
+        self._tables: list[_Table] = []
         for pattern, is_included in rules:
             if pattern == "!":
-                self._matchers.clear()
+                self._tables.clear()
             elif pattern.startswith(("+ ", "- ")):
                 self._add(pattern[2:], is_included=pattern[0] == "+", is_windows=is_windows)
             elif pattern:
                 self._add(pattern, is_included=is_included, is_windows=is_windows)
-        self._caseless = list(map(_ignoring_case, self._matchers)) if is_windows else []
 
     def _add(self, pattern: str, *, is_included: bool, is_windows: bool) -> None:
-        readings = _windows_readings(pattern) if is_windows else [pattern]
-        self._matchers += [_compile(reading, is_included=is_included) for reading in readings]
+        if not self._tables:
+            self._tables = [_Table(ignores_case=ignores_case) for ignores_case in {False, is_windows}]
+        for reading in _windows_readings(pattern) if is_windows else [pattern]:
+            for table in self._tables:
+                table.add(reading, is_included=is_included)
 
     def __bool__(self) -> bool:
-        return bool(self._matchers)
+        return bool(self._tables)
 
     def excludes(self, path: str, *, is_directory: bool) -> bool:
         """Return whether a path, relative to the transfer root, is excluded. The caller checks its ancestors."""
-        return _excludes(self._matchers, path, is_directory) or _excludes(self._caseless, path, is_directory)
+        for table in self._tables:  # noqa: SIM110 - a generator would slow down each entry of a transfer without rules
+            if table.excludes(path, is_directory):
+                return True
+        return False
 
 
 EVERYTHING: Final = Rules()
-
-
-def _excludes(matchers: list[_Matcher], path: str, is_directory: bool) -> bool:
-    for expression, is_included, is_directory_only, prefix, directory_suffix in matchers:
-        if is_directory_only and not is_directory:
-            continue
-        if expression.fullmatch(f"{prefix}{path}{directory_suffix if is_directory else ''}"):
-            return not is_included
-    return False
-
-
-def _ignoring_case(matcher: _Matcher) -> _Matcher:
-    return matcher._replace(expression=re.compile(matcher.expression.pattern, re.DOTALL | re.IGNORECASE))
 
 
 def check_unquoted(pattern: str) -> None:
@@ -120,22 +170,3 @@ def read_patterns(content: bytes) -> list[tuple[int, str]]:
         raise InvalidArgument(error.message) from None
     lines = enumerate(text.split("\n"), 1)
     return [(number, line) for number, line in lines if line.strip() and not line.startswith(("#", ";"))]
-
-
-def _compile(pattern: str, *, is_included: bool) -> _Matcher:
-    body = pattern.strip("/")
-    if not body:
-        raise InvalidArgument(f"the pattern {pattern!r} matches nothing; examples: '*.tmp', 'cache/', '/top/*.log'")
-    is_anchored = pattern.startswith("/")
-    # A backslash is an escape character only in a pattern that has a wildcard.
-    expression = wildcards.translate(body, is_rsync=True) if wildcards.has_magic(body) else re.escape(body)
-    matches_at_root = not is_anchored and body.startswith("**")
-    if not is_anchored and not matches_at_root:
-        expression = f"(?:.*/)?{expression}"
-    return _Matcher(
-        re.compile(expression, re.DOTALL),
-        is_included,
-        is_directory_only=pattern.endswith("/"),
-        prefix="/" if matches_at_root else "",
-        directory_suffix="/" if body.endswith("***") else "",
-    )

@@ -1,5 +1,7 @@
 """Filter rules and pattern files. tests/differential/test_sync.py compares generated patterns with rsync."""
 
+import itertools
+
 import pytest
 
 from dfs.errors import InvalidArgument
@@ -144,3 +146,21 @@ def test_ignoring_case_only_excludes_more() -> None:
     rules = Rules([Rule(r"src\keep.tmp", True), Rule("*.tmp", False)], is_windows=True)
     paths = ("src/keep.tmp", "src/KEEP.TMP", "src/KEEP.tmp", "src/B.TMP")
     assert [rules.excludes(path, is_directory=False) for path in paths] == [False, False, True, True]
+
+
+@pytest.mark.parametrize("pattern", ["*0" * 20 + "*1", "**0" * 20 + "**1", "**0*0*/" * 20 + "1", "*0?" * 20 + "[1]"])
+@pytest.mark.parametrize("is_windows", [False, True])
+def test_pattern_with_many_stars_does_not_backtrack(pattern: str, is_windows: bool) -> None:
+    rules = Rules([Rule(pattern, False)], is_windows=is_windows)
+    assert not rules.excludes("/".join(["1" + "0" * 100] * 40), is_directory=False)  # backtracking would never end
+
+
+def test_the_first_rule_decides_among_literals_and_wildcards() -> None:
+    patterns = ["b", "b/", "a/b", "/a/b", "/a/b/", "*b", "a/?", "/b", "x*"]
+    for first, second in itertools.product(patterns, repeat=2):
+        for path, is_directory in itertools.product(["b", "a/b", "c/a/b"], [False, True]):
+            first_matches, second_matches = (
+                Rules([Rule(it, False)]).excludes(path, is_directory=is_directory) for it in (first, second)
+            )
+            rules = Rules([Rule(first, True), Rule(second, False)])
+            assert rules.excludes(path, is_directory=is_directory) == (second_matches and not first_matches)
