@@ -150,11 +150,13 @@ def located_in(page: LocateReply) -> list[Located]:
     return found
 
 
-def plan_reads(page: LocateReply, first_index: int, *, start: int, end: int, piece_size: int) -> Iterator[ReadPlan]:
+def plan_reads(
+    page: LocateReply, first_index: int, *, start: int, end: int, piece_size: int, splits_holes: bool = True
+) -> Iterator[ReadPlan]:
     """Yield the reads for the part of file range [`start`, `end`) that a page of extents covers.
 
     `first_index` is the number of the page's first extent. Each read is within one extent and covers at most
-    `piece_size` bytes, a multiple of the block size.
+    `piece_size` bytes, a multiple of the block size. Without `splits_holes`, a hole of any size is one read.
     """
     offset = page.first_offset
     for index, extent in enumerate(page.extents, first_index):
@@ -162,7 +164,7 @@ def plan_reads(page: LocateReply, first_index: int, *, start: int, end: int, pie
         position, last = extent.chunk_offset + low - offset, extent.chunk_offset + high - offset
         while position < last:
             block_offset = position - position % BLOCK_SIZE
-            stop = min(last, block_offset + piece_size)
+            stop = min(last, block_offset + piece_size) if splits_holes or any(extent.handle) else last
             block_end = min(stop + -stop % BLOCK_SIZE, extent.chunk_length)
             yield ReadPlan(
                 index,

@@ -7,7 +7,7 @@ list.
 import struct
 from array import array
 from collections.abc import Callable
-from functools import lru_cache
+from functools import cache, lru_cache
 from importlib.machinery import PathFinder
 from importlib.util import find_spec, module_from_spec
 
@@ -85,13 +85,17 @@ def _multiply(a: int, b: int) -> int:
 @lru_cache(maxsize=256)
 def _shift(size: int) -> int:
     """Return x^(8 * size) modulo the CRC32C polynomial: the factor that shifts a CRC past `size` bytes."""
-    result, square, bits = _ONE, _ONE >> 1, size * 8
-    while bits:
-        if bits & 1:
-            result = _multiply(result, square)
-        square = _multiply(square, square)
-        bits >>= 1
+    result = _ONE
+    for bit in range(size.bit_length()):
+        if size >> bit & 1:
+            result = _multiply(result, _power(bit))
     return result
+
+
+@cache
+def _power(bit: int) -> int:
+    """Return `_shift(2 ** bit)`."""
+    return _multiply(_power(bit - 1), _power(bit - 1)) if bit else _ONE >> 8
 
 
 _STEP = 4096  # bytes; shifts by multiples of them, up to a block, have tables

@@ -28,7 +28,7 @@ from dfs.net import messages as m
 from dfs.net.blocking.stream import BufferPool
 from dfs.net.frames import PAYLOAD_SIZE_MAX
 from dfs.net.parts import FileStatus, LocatedExtent
-from dfs.rules.checksum import BLOCK_SIZE, CRC_SIZE, Buffer, block_count, combine, crc32c
+from dfs.rules.checksum import BLOCK_SIZE, CRC_SIZE, Buffer, block_count, combine, crc32c, crc_of_zeros
 from dfs.runtime.clock import Deadline
 
 STREAM_PIECE_SIZE = 4 * 1024 * 1024  # bytes of one piece that `read` yields
@@ -182,6 +182,8 @@ class Download:
         def part(task: Task) -> tuple[int, int]:
             if isinstance(task, range):
                 return crc32c(self._tail_bytes(revision, task)), len(task)
+            if is_hole(task.extent):
+                return crc_of_zeros(task.length), task.length
             if task.length == task.extent.chunk_length:
                 return task.extent.chunk_crc, task.length
             crc = 0
@@ -194,7 +196,7 @@ class Download:
             return crc, task.length
 
         try:
-            tasks = _tasks(revision, 0, revision.status.size, PAYLOAD_SIZE_MAX)
+            tasks = _tasks(revision, 0, revision.status.size, PAYLOAD_SIZE_MAX, splits_holes=False)
             for crc, size in in_order(part, tasks, cancellation, workers=self._parallel, window=2 * self._parallel):
                 total = combine(total, crc, size)
         except errors.Conflict as error:
@@ -416,11 +418,15 @@ def _wanted(offset: int, length: int | None) -> range:
     return WHOLE_FILE[offset:][:length]
 
 
-def _tasks(revision: FileRevision, start: int, end: int, piece_size: int) -> Iterator[Task]:
+def _tasks(
+    revision: FileRevision, start: int, end: int, piece_size: int, *, splits_holes: bool = True
+) -> Iterator[Task]:
     """Yield the reads that cover the file range [`start`, `end`), in order."""
     sealed_end = min(end, revision.sealed_size)
     for page, position in revision.pages(start, sealed_end):
-        yield from plan_reads(page, page.first_extent, start=position, end=sealed_end, piece_size=piece_size)
+        yield from plan_reads(
+            page, page.first_extent, start=position, end=sealed_end, piece_size=piece_size, splits_holes=splits_holes
+        )
     for position in range(max(start, sealed_end), end, STREAM_PIECE_SIZE):
         yield range(position, min(end, position + STREAM_PIECE_SIZE))
 
