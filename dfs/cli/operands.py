@@ -8,12 +8,13 @@ import contextlib
 import re
 import unicodedata
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final
 
 import click
 lazy from click.shell_completion import CompletionItem
+lazy from msgspec import structs
 
 from dfs import paths
 from dfs.cli.context import Cli, without_address
@@ -31,9 +32,11 @@ from dfs.errors import (
 )
 from dfs.rules.formatting import shell_quote
 from dfs.rules.wildcards import compile_pattern, has_magic
+lazy from dfs.client.listings import Listings
 lazy from dfs.net.parts import FileStatus, Kind
 
 MATCHES_MAX: Final = 100_000  # paths that one pattern may expand to
+CONTENT_SIZE_MAX: Final = 1024 * 1024  # bytes of a file that is read in a batch with others
 COMPLETIONS_MAX: Final = 200  # candidates per completion
 COMPLETION_TIMEOUT_S: Final = 2.0  # short, because the user is waiting at the prompt
 
@@ -47,11 +50,17 @@ class Operand:
 
     typed: str
     path: str
+    listed: FileStatus | None = field(default=None, compare=False)  # from the listing in which a pattern found it
 
-    def child(self, name: str) -> Operand:
+    def child(self, name: str, listed: FileStatus | None = None) -> Operand:
         """Return the child `name`, displayed as `a/b`, `/b` or `./b`, or as `b` in the current directory."""
         slash = "/" if self.typed and not self.typed.endswith("/") else ""
-        return Operand(f"{self.typed}{slash}{name}", paths.join(self.path, name))
+        return Operand(f"{self.typed}{slash}{name}", paths.join(self.path, name), listed)
+
+    def is_small_file(self, size_max: int) -> bool:
+        """Return whether it was listed as a file, other than a link, of at most `size_max` bytes."""
+        status = self.listed
+        return status is not None and status.kind is Kind.FILE and not status.link and status.size <= size_max
 
     @property
     def shown(self) -> str:
@@ -65,14 +74,14 @@ def expand(cli: Cli, typed: str) -> list[Operand]:
     if not has_magic(typed) or _is_taken(cli, whole):
         return [Operand(typed, whole)]
     start = Operand("/", "/") if typed.startswith("/") else Operand("", cli.resolve("."))
-    found = [start]
+    found, listings = [start], Listings(cli.namespace)
     for part in typed.split("/"):
         if part not in ("", "."):
-            found = list(_step(cli, found, part))
+            found = list(_step(cli, listings, found, part))
             if len(found) > MATCHES_MAX:
                 raise LimitExceeded(f"the pattern {typed!r} matches more than {MATCHES_MAX} paths; use `dfs find`")
     if typed.endswith(("/", "/.")):
-        found = [operand for operand in found if _is_directory(cli, operand.path)]
+        found = [operand for operand in found if _is_directory(cli, operand)]
     if not found:
         raise NotFound(f"no path matches the pattern {typed!r}")
     return found
@@ -87,14 +96,21 @@ def _is_taken(cli: Cli, path: str) -> bool:
     return True
 
 
-def _is_directory(cli: Cli, path: str) -> bool:
+def _is_directory(cli: Cli, operand: Operand) -> bool:
     try:
-        return cli.namespace.stat(path).kind is Kind.DIRECTORY
+        return (_listed(operand, is_followed=True) or cli.namespace.stat(operand.path)).kind is Kind.DIRECTORY
     except NotFound, NotADirectory, LinkLoop:
         return False
 
 
-def _step(cli: Cli, found: Iterable[Operand], part: str) -> Iterator[Operand]:
+def _listed(operand: Operand, *, is_followed: bool) -> FileStatus | None:
+    """Return the status of an operand if it is known without a request."""
+    if operand.listed is None or (operand.listed.link and is_followed):
+        return None
+    return structs.replace(operand.listed, path=operand.path)
+
+
+def _step(cli: Cli, listings: Listings, found: Iterable[Operand], part: str) -> Iterator[Operand]:
     if part == "..":
         yield from (Operand(operand.child(part).typed, paths.parent(operand.path)) for operand in found)
         return
@@ -105,12 +121,19 @@ def _step(cli: Cli, found: Iterable[Operand], part: str) -> Iterator[Operand]:
             if paths.is_below(cli.root, child.path) or cli.namespace.exists(child.path):  # a key cannot stat ancestors
                 yield child
             continue
+        if (status := _listed(operand, is_followed=True)) and status.kind is Kind.FILE:
+            continue
+        takes_hidden = part.startswith((".", "\\."))
         try:
-            for entry in cli.namespace.list(operand.path):
-                if matches(entry.path) and (not entry.path.startswith(".") or part.startswith((".", "\\."))):
-                    yield operand.child(entry.path)
+            entries = {
+                name: entry
+                for name, entry in listings.take(operand.path)
+                if matches(name) and (takes_hidden or not name.startswith("."))
+            }
         except NotADirectory, NotFound:
             continue  # only directories have children
+        listings.expect(operand.path, sum(entry.kind is Kind.DIRECTORY for entry in entries.values()))
+        yield from (operand.child(name, entry) for name, entry in entries.items())
 
 
 def operands(cli: Cli, typed: Iterable[str], failures: Failures) -> list[Operand]:
@@ -131,16 +154,44 @@ def operands(cli: Cli, typed: Iterable[str], failures: Failures) -> list[Operand
 
 
 def statuses(
-    cli: Cli, typed: Iterable[str], failures: Failures, *, follows_links: bool = True
+    cli: Cli, typed: Iterable[str], failures: Failures, *, follows_links: bool = True, is_exact: bool = False
 ) -> Iterator[tuple[Operand, FileStatus]]:
-    """Yield each existing operand with its status. `LINK/` and `LINK/.` follow a symbolic link in any case."""
+    """Yield each existing operand with its status. `LINK/` and `LINK/.` follow a symbolic link in any case.
+
+    The matches of a pattern keep their listed status, whose size can lack the latest record appends, unless `is_exact`.
+    """
     for operand in operands(cli, typed, failures):
         status: FileStatus | None = None
         with failures.catch():
             is_followed = follows_links or operand.typed.rpartition("/")[2] in ("", ".", "..")
-            status = _stat(cli, operand) if is_followed else cli.namespace.lstat(operand.path)
+            status = None if is_exact else _listed(operand, is_followed=is_followed)
+            status = status or (_stat(cli, operand) if is_followed else cli.namespace.lstat(operand.path))
         if status is not None:
             yield operand, status
+
+
+def with_contents(
+    cli: Cli, found: Sequence[Operand], size_max: int = CONTENT_SIZE_MAX
+) -> Iterator[tuple[Operand, bytes | None]]:
+    """Yield each operand with its content, or with None if the caller must read it.
+
+    The small files that patterns have matched are read in batches. The first error ends the batches, so that the
+    caller meets and reports it for the file to which it belongs.
+    """
+    contents = _contents(cli, [operand.path for operand in found if operand.is_small_file(size_max)])
+    for operand in found:
+        yield operand, next(contents, None) if operand.is_small_file(size_max) else None
+
+
+def _contents(cli: Cli, files: list[str]) -> Iterator[bytes]:
+    try:
+        for _, content in cli.client.read_many(files):
+            if isinstance(content, DfsError):
+                raise content
+            yield content
+    except DfsError as error:
+        if is_fatal(error):
+            raise
 
 
 def _stat(cli: Cli, operand: Operand) -> FileStatus:

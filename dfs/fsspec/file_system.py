@@ -13,6 +13,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from types import FrameType
 from typing import Any, ClassVar, Final, cast
@@ -29,8 +30,10 @@ from dfs import paths
 from dfs.client import DfsClient, FileStatus, Kind
 from dfs.client.calls.attributes import as_copy, mode_of_source
 from dfs.client.links import is_link_to
+from dfs.client.listings import Listings
 from dfs.client.local_files import copy_all, make_local_directory
 from dfs.client.local_names import raise_skipped
+from dfs.client.namespace import core_of
 from dfs.client.packs import PackEvents, PackItem
 from dfs.errors import (
     AccessDenied,
@@ -45,6 +48,7 @@ from dfs.errors import (
 )
 from dfs.fsspec.clients import ClusterOptions, shared_client
 from dfs.fsspec.files import AtomicTransaction, CachedFile, ReadFile, WrittenFile, WrittenText
+from dfs.fsspec.globbing import Search
 from dfs.fsspec.planning import Pairs, parent_pairs, plan_copy, plan_get, plan_put
 from dfs.fsspec.urls import SCHEME, has_directory_suffix, to_path, warn_about_unknown_options
 from dfs.net.messages import PACKED_FILES_MAX
@@ -200,18 +204,52 @@ class DfsFileSystem(AbstractFileSystem):
     def walk(
         self, path: str, maxdepth: int | None = None, topdown: bool = True, on_error: Any = "omit", **options: Any
     ) -> Iterator[Any]:
-        """Yield (path, directories, files) as `os.walk` does. An outage is never omitted.
+        """Yield (path, directories, files) as `os.walk` does. Unlike in fsspec, an outage is never omitted.
 
-        fsspec would omit every `OSError`. It calls this method again for each subdirectory, without `on_error`.
+        Small directories are listed ahead in batches, and again if this client has changed anything since.
         """
+        _check_depth(maxdepth)
+        listings, is_detailed = Listings(self.client), options.get("detail", False)
+        pending: list[tuple[str, int, Any]] = [(self._strip_protocol(path), 1, None)]  # with the depth, and the result
+        while pending:
+            path, depth, result = pending.pop()
+            if result is not None:
+                yield from self._yield_to_caller(result, listings)
+                continue
+            try:
+                directories, files = self._split_listing(listings, path)
+            except OSError as error:
+                _handle(on_error, error)
+                continue
+            result = (path, directories, files) if is_detailed else (path, list(directories), list(files))
+            if topdown:
+                yield from self._yield_to_caller(result, listings)
+            else:
+                pending.append((path, depth, result))
+            if depth != maxdepth:
+                listings.expect(path, len(result[1]))  # the caller may have removed some
+                pending += [(paths.join(path, name), depth + 1, None) for name in reversed(result[1])]
 
-        def handle(error: OSError) -> None:
-            if callable(on_error):
-                on_error(error)
-            elif on_error == "raise" or not isinstance(error, OMITTED):
-                raise error
+    def _split_listing(self, listings: Listings, path: str) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Return the descriptions of the subdirectories and of the files in a directory, by name."""
+        try:
+            listing = dict(listings.take(path))
+        except NotADirectory:
+            return {}, {"": self.info(path)}
+        directories: dict[str, Any] = {}
+        files: dict[str, Any] = {}
+        for name, entry in listing.items():
+            (files if entry.kind is Kind.FILE else directories)[name] = self._describe_entry(
+                entry, paths.join(path, name)
+            )
+        return directories, files
 
-        yield from super().walk(path, maxdepth=maxdepth, topdown=topdown, on_error=handle, **options)
+    def _yield_to_caller(self, result: Any, listings: Listings) -> Iterator[Any]:
+        calls = core_of(self.client).calls
+        before = calls.position
+        yield result
+        if calls.position != before:
+            listings.discard()
 
     def find(
         self, path: str, maxdepth: int | None = None, withdirs: bool = False, detail: bool = False, **options: Any
@@ -230,7 +268,32 @@ class DfsFileSystem(AbstractFileSystem):
         return {name: root.get(name) or self._describe_entry(found[name], name) for name in names} if detail else names
 
     def glob(self, path: Any, maxdepth: int | None = None, **options: Any) -> Any:
-        return super().glob(stringify_path(path), maxdepth=maxdepth, **options)
+        text = stringify_path(path)
+        parts = self._strip_protocol(text).split("/")
+        first = next((index for index, part in enumerate(parts) if has_magic(part)), None)
+        if first is None:
+            return super().glob(text, maxdepth=maxdepth, **options)
+        _check_depth(maxdepth)
+        root, search = "/".join(parts[:first]) or "/", Search(self.client, partial(_handle, options.get("on_error")))
+        found = search.run(root, parts[first:], maxdepth)
+        kinds = {Kind.DIRECTORY} if text.endswith(("/", os.sep)) else {Kind.DIRECTORY, Kind.FILE}
+        if not options.get("withdirs", True):
+            kinds.remove(Kind.DIRECTORY)
+        names = sorted(name for name, entry in found.items() if entry.kind in kinds)
+        if not options.get("detail"):
+            return names
+        return {name: self.info(name) if name == root else self._describe_entry(found[name], name) for name in names}
+
+    def du(
+        self, path: str, total: bool = True, maxdepth: int | None = None, withdirs: bool = False, **options: Any
+    ) -> Any:
+        """Return the total size of the files below a path, or their sizes by path, as `find` reports them."""
+        found = self.find(path, maxdepth, withdirs, **options | {"detail": True})
+        sizes = {
+            name: info["size"] if info.get("type") in ("file", "directory") else self.size(name)
+            for name, info in found.items()
+        }
+        return sum(sizes.values()) if total else sizes
 
     def _pattern(self, path: str) -> str | None:
         """Return a normalized path as a glob pattern, or None if the path is a literal name.
@@ -254,8 +317,7 @@ class DfsFileSystem(AbstractFileSystem):
         **_: Any,
     ) -> list[str]:
         """Expand patterns and, with `recursive`, directories. An existing name takes precedence over a pattern."""
-        if maxdepth is not None and maxdepth < 1:
-            raise ValueError("maxdepth must be at least 1")
+        _check_depth(maxdepth)
         found: set[str] = set()
         names = self._normalize_all(path)
         for name in names:
@@ -707,6 +769,19 @@ class _Mapper(FSMap):
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), super().__reduce__()[1]
+
+
+def _check_depth(maxdepth: int | None) -> None:
+    if maxdepth is not None and maxdepth < 1:
+        raise ValueError("maxdepth must be at least 1")
+
+
+def _handle(on_error: Any, error: OSError) -> None:
+    """Apply the `on_error` argument of `walk` or `glob` to the error of a listing."""
+    if callable(on_error):
+        on_error(error)
+    elif on_error == "raise" or not isinstance(error, OMITTED):
+        raise error
 
 
 def _link_fields(status: FileStatus) -> dict[str, Any]:

@@ -2,16 +2,18 @@
 
 import os
 import stat
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
 from dfs import paths
+from dfs.client.batch_reads import located_pages
 from dfs.client.calls.attributes import set_local
 from dfs.client.local_files import drop_special_link, is_special, open_special
 from dfs.client.unpacking import UnpackEvents, UnpackItem, is_packable
 from dfs.errors import AlreadyExists, DfsError, LocalError, NameCollision, TargetExists
+from dfs.net.messages import LocateManyReply
 from dfs.sync.patterns import Rules
 from dfs.sync.remote_tree import leads_to_directory
 from dfs.sync.resume.download import download_file
@@ -40,6 +42,19 @@ class Downloader:
         )
         events = UnpackEvents(self._fetched, self._failed, self._get_individually)
         self.transfer.client.get_many(pages, events, overwrite=self.force)
+
+    def get_files(self, files: Mapping[str, tuple[int, Path]]) -> None:
+        """Download files, given with their sizes and new local paths. Small files are read in batches."""
+        events = UnpackEvents(self._fetched, self._failed, self._get_individually)
+        self.transfer.client.get_many(self._located(files), events, overwrite=self.force)
+
+    def _located(self, files: Mapping[str, tuple[int, Path]]) -> Iterator[tuple[LocateManyReply, list[UnpackItem]]]:
+        for named, page in located_pages(self.transfer.client._locate_files, files):
+            packed = {file.path: file for file in page.files if is_packable(file)}
+            for path in named:
+                if path not in packed:
+                    self.transfer.do(path, partial(self.get_file, files[path][0], path, files[path][1]))
+            yield page, [UnpackItem(file, path, files[path][1]) for path, file in packed.items()]
 
     def _small_files(self, items: list[UnpackItem], earlier: Sequence[str]) -> Iterator[UnpackItem]:
         """Yield the files that can be read together, and queue or skip the others."""

@@ -1,6 +1,6 @@
 """The batch operations of `MemoryClient`."""
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from dfs import paths
 from dfs.client.calls.attributes import kept_time_us
@@ -16,10 +16,11 @@ PAGE = 3  # entries per page; few, so that tests get several pages
 
 
 class MemoryPacking:
-    """Mixin that adds `put_many`, `get_many`, `locate_many` and `repack` to `MemoryClient`."""
+    """Mixin that adds `put_many`, `get_many`, `read_many`, `locate_many` and `repack` to `MemoryClient`."""
 
     put: Callable[..., FileStatus]
     get: Callable[..., FileStatus]
+    read: Callable[..., Iterator[memoryview]]
     stat: Callable[[str], FileStatus]
     walk: Callable[[str], Iterator[tuple[str, FileStatus]]]
 
@@ -73,6 +74,13 @@ class MemoryPacking:
                 yield LocateManyReply(tuple(page), (), (), has_more=True)
                 page = []
         yield LocateManyReply(tuple(page), (), (), has_more=False)
+
+    def _locate_files(self, _batch: Sequence[str]) -> LocateManyReply:
+        """Locate none of the files, so that the caller reads them individually."""
+        return LocateManyReply((), (), (), has_more=False)
+
+    def read_many(self, files: Iterable[str]) -> Iterator[tuple[str, bytes]]:
+        return ((path, b"".join(self.read(path))) for path in files)
 
     def get_many(
         self, pages: Iterable[tuple[LocateManyReply, list[UnpackItem]]], events: UnpackEvents, *, overwrite: bool = True

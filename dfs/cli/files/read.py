@@ -2,7 +2,7 @@
 
 import re
 import sys
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from contextlib import closing
 from typing import Any, Final
 
@@ -12,7 +12,7 @@ from dfs.cli import output
 from dfs.cli.context import Cli
 from dfs.cli.exit_codes import Failures
 from dfs.cli.group import command, pass_cli, stale_option
-from dfs.cli.operands import REMOTE, Operand, operands
+from dfs.cli.operands import REMOTE, Operand, operands, with_contents
 from dfs.cli.quantities import Seconds, Size
 from dfs.errors import Conflict, IsADirectory
 from dfs.net.parts import Kind
@@ -34,13 +34,13 @@ INTERVAL_HELP: Final = "Polling interval for -f, in seconds."
 def cat_command(cli: Cli, paths: tuple[str, ...]) -> None:
     """Concatenate the files PATHS to stdout."""
     failures = cli.failures()
-    for operand in operands(cli, paths, failures):
+    for operand, content in with_contents(cli, operands(cli, paths, failures)):
         with failures.catch():
-            _print(cli.client.read(operand.path))
+            _print(cli.client.read(operand.path) if content is None else [content])
     failures.finish()
 
 
-def _print(pieces: Iterator[memoryview] | Iterator[bytes]) -> int:
+def _print(pieces: Iterable[memoryview | bytes]) -> int:
     """Stream bytes to stdout and return their count."""
     size = 0
     for piece in pieces:
@@ -50,14 +50,16 @@ def _print(pieces: Iterator[memoryview] | Iterator[bytes]) -> int:
     return size
 
 
-def _with_headers(cli: Cli, paths: tuple[str, ...], failures: Failures, quiet: bool) -> Iterator[Operand]:
-    """Yield the operands; print `==> name <==` before each when there are several."""
-    found = list(operands(cli, paths, failures))
-    for index, operand in enumerate(found):
+def _with_headers(
+    cli: Cli, paths: tuple[str, ...], failures: Failures, quiet: bool
+) -> Iterator[tuple[Operand, bytes | None]]:
+    """Yield the operands as `with_contents` does; print `==> name <==` before each when there are several."""
+    found = operands(cli, paths, failures)
+    for index, (operand, content) in enumerate(with_contents(cli, found, BACKWARD_READ_SIZE)):
         if len(found) > 1 and not quiet:
             separator = "\n" if index else ""
             sys.stdout.buffer.write(encode_name(f"{separator}==> {operand.shown} <==\n"))
-        yield operand
+        yield operand, content
 
 
 def _only_one(lines: object, size: object) -> None:
@@ -86,12 +88,15 @@ def head_command(cli: Cli, paths: tuple[str, ...], lines: int | None, size: int 
     """Print the beginning of the files PATHS, without downloading the rest."""
     _only_one(lines, size)
     failures = cli.failures()
-    for operand in _with_headers(cli, paths, failures, quiet):
+    count = DEFAULT_LINES if lines is None else lines
+    for operand, content in _with_headers(cli, paths, failures, quiet):
         with failures.catch():
-            if size is not None:
+            if content is not None:
+                _print([content[: _after_lines(content, count)[0] if size is None else size]])
+            elif size is not None:
                 _print(cli.client.read(operand.path, length=size))
             else:
-                _print(_first_lines(cli, operand.path, DEFAULT_LINES if lines is None else lines))
+                _print(_first_lines(cli, operand.path, count))
     failures.finish()
 
 
@@ -177,8 +182,11 @@ def tail_command(
         raise click.UsageError("-f accepts only one file")
     is_from_start, count = size or lines or (False, DEFAULT_LINES)
     failures = cli.failures()
-    for operand in _with_headers(cli, paths, failures, quiet):
+    for operand, content in _with_headers(cli, paths, failures, quiet):
         with failures.catch():
+            if content is not None and not follow:
+                _print([_end_of(content, count, is_from_start=is_from_start, in_bytes=size is not None)])
+                continue
             status = cli.client.stat(operand.path)
             if status.kind is Kind.DIRECTORY:
                 raise IsADirectory(f"{operand.typed!r} is a directory, not a file")
@@ -192,6 +200,12 @@ def tail_command(
             if follow:
                 _follow(cli, operand, end, pause_s)
     failures.finish()
+
+
+def _end_of(content: bytes, count: int, *, is_from_start: bool, in_bytes: bool) -> bytes:
+    total = len(content) if in_bytes else content.removesuffix(b"\n").count(b"\n") + 1
+    skipped = max(0, count - 1 if is_from_start else total - count)
+    return content[skipped if in_bytes else _after_lines(content, skipped)[0] :]
 
 
 def _offset_of_line(cli: Cli, path: str, number: int) -> int:

@@ -3,7 +3,7 @@
 import hashlib
 import re
 import stat
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 
 import click
@@ -13,13 +13,14 @@ from dfs.cli import exit_codes, output
 from dfs.cli.context import Cli
 from dfs.cli.files.version_space import roots_in, without_versions
 from dfs.cli.group import command, json_option, pass_cli, stale_option
-from dfs.cli.operands import REMOTE, Operand, statuses
+from dfs.cli.operands import REMOTE, Operand, statuses, with_contents
 from dfs.cli.owners import group_name, user_name
 from dfs.cli.versions import share_text
 from dfs.client import FileChecksum
 from dfs.errors import DfsError, IsADirectory, NotADirectory, NotFound
 from dfs.net.parts import FileStatus, Kind
 from dfs.net.stamps import stored_stamp
+from dfs.rules.checksum import BLOCK_SIZE, crc32c
 
 _FORMAT: Final = re.compile(r"%(.)|\\(.)", re.DOTALL)
 FORMAT_HELP: Final = (
@@ -65,7 +66,7 @@ def stat_command(cli: Cli, paths: tuple[str, ...], form: str | None, as_json: bo
         if match[1] is not None and match[1] not in _FIELDS:
             raise click.BadParameter(f"unknown format specifier %{match[1]}; valid specifiers: {' '.join(_FIELDS)}")
     failures = cli.failures()
-    found = statuses(cli, paths, failures)
+    found = statuses(cli, paths, failures, is_exact=True)
     if form is not None:
         for operand, status in found:
             output.line(_formatted(form, operand, status))
@@ -174,11 +175,20 @@ def checksum_command(cli: Cli, paths: tuple[str, ...], with_sha256: bool, as_jso
     """
     failures = cli.failures()
     sums: list[dict[str, Any]] = []
+    files = []
     for operand, status in statuses(cli, paths, failures):
+        if status.kind is Kind.DIRECTORY:
+            failures.add(IsADirectory(f"{operand.typed!r} is a directory, not a file"))
+        else:
+            files.append(operand)
+    for operand, content in with_contents(cli, files, BLOCK_SIZE):
         with failures.catch():
-            if status.kind is Kind.DIRECTORY:
-                raise IsADirectory(f"{operand.typed!r} is a directory, not a file")
-            checksum = _sha256(cli, operand.path) if with_sha256 else cli.client.checksum(operand.path)
+            if with_sha256:
+                checksum = _sha256(cli.client.read(operand.path) if content is None else [content])
+            elif content is None:
+                checksum = cli.client.checksum(operand.path)
+            else:
+                checksum = FileChecksum("crc32c", f"{crc32c(content):08x}", len(content))
             sums.append({"path": operand.path, **output.fields(checksum, "algorithm value size")})
             if not as_json:
                 output.line(f"{checksum.value}  {operand.shown}")
@@ -187,9 +197,9 @@ def checksum_command(cli: Cli, paths: tuple[str, ...], with_sha256: bool, as_jso
     failures.finish()
 
 
-def _sha256(cli: Cli, path: str) -> FileChecksum:
+def _sha256(pieces: Iterable[memoryview | bytes]) -> FileChecksum:
     digest, size = hashlib.sha256(), 0
-    for piece in cli.client.read(path):
+    for piece in pieces:
         digest.update(piece)
         size += len(piece)
     return FileChecksum("sha256", digest.hexdigest(), size)

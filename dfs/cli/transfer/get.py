@@ -1,17 +1,18 @@
 """The `get` and `getmerge` commands: download files and trees. Targets are interpreted as in `cp`."""
 
+import os
 import sys
 from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 import click
 
 from dfs import paths as path_rules
 from dfs.cli.context import Cli
 from dfs.cli.group import command, json_option, pass_cli, stale_option
-from dfs.cli.operands import NewNames, TransferPath, operands, statuses
+from dfs.cli.operands import CONTENT_SIZE_MAX, NewNames, Operand, TransferPath, operands, statuses, with_contents
 from dfs.cli.transfer.bandwidth import bwlimit_option
 from dfs.cli.transfer.cluster_directories import download_rules
 from dfs.cli.transfer.filters import PatternCommand, pattern_options
@@ -64,9 +65,9 @@ def get_command(
         raise click.UsageError("-f and --skip-existing are mutually exclusive")
     failures = cli.failures()
     if is_stdout(target):
-        for operand in operands(cli, typed, failures):
+        for operand, content in with_contents(cli, operands(cli, typed, failures)):
             with failures.catch():
-                cli.client.get(operand.path, sys.stdout.buffer)
+                _write(cli, operand, content, sys.stdout.buffer)
         sys.stdout.buffer.flush()
         failures.finish()
         return
@@ -91,7 +92,7 @@ def get_command(
         # The size of a directory includes old versions and excluded files.
         run.reporter.count(size for tree in trees for size in remote_sizes(run.client, tree, rules))
         downloader = Downloader(run, partial(check_target, cli), **options)
-        names = NewNames()
+        names, batched = NewNames(), {}
         derived = {path_rules.basename(operand.path) for operand, _ in sources if is_directory} - {""}
         refused = LocalNames(here).refused("", derived)
         for operand, status in sources:
@@ -105,11 +106,24 @@ def get_command(
                     if earlier is not None:
                         tree_rules = _tree_rules(run, operand.path, local, rules)
                         downloader.get_tree(operand.path, status.mode, local, tree_rules, earlier)
-                elif names.take(str(local), operand.path):
+                elif not names.take(str(local), operand.path):
+                    continue
+                elif operand.is_small_file(CONTENT_SIZE_MAX) and not os.path.lexists(local):
+                    batched[operand.path] = status.size, local
+                else:
                     run.do(operand.typed, partial(downloader.get_file, status.size, operand.path, local))
+        with run.catch():
+            downloader.get_files(batched)
     run.summary("fetched", as_json, in_parallel)
     failures.absorb(run.failures)
     failures.finish()
+
+
+def _write(cli: Cli, operand: Operand, content: bytes | None, stream: BinaryIO) -> None:
+    if content is None:
+        cli.client.get(operand.path, stream)
+    else:
+        stream.write(content)
 
 
 def _tree_rules(run: Run, root: str, local: Path, rules: Rules) -> Rules:
@@ -139,15 +153,15 @@ def getmerge_command(cli: Cli, paths: tuple[str, ...], newline: bool) -> None:
     for operand, status in statuses(cli, paths[:-1], failures):
         mode = replaced_mode(mode, status.mode)
         if status.kind is Kind.FILE:
-            sources.append(operand.path)
+            sources.append(operand)
             continue
         for entry in cli.client.list(operand.path):
             if entry.kind is Kind.FILE:
-                sources.append(path_rules.join(operand.path, entry.path))
+                sources.append(operand.child(entry.path, entry))
                 mode = replaced_mode(mode, entry.mode)
     with nullcontext(sys.stdout.buffer) if is_stdout(paths[-1]) else replacing(LongPath(paths[-1]), mode) as stream:
-        for path in sources:
-            cli.client.get(path, stream)
+        for operand, content in with_contents(cli, sources):
+            _write(cli, operand, content, stream)
             stream.write(b"\n" if newline else b"")
         stream.flush()
         failures.finish()  # raises inside the block, so no partial target is created

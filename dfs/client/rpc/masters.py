@@ -754,6 +754,11 @@ class Calls:
         """The ID of the client session that the next mutation will use."""
         return self._session.id
 
+    @property
+    def position(self) -> tuple[SessionId, int]:
+        """A value that changes with each mutation."""
+        return self._session.id, self._session.next_sequence
+
     def call[T: m.Message](self, build: Callable[[CallId], m.Mutation], reply: type[T], deadline: Deadline) -> T:
         """Send a mutation, `build(call ID)`, so that it is applied exactly once; return its reply or raise its error.
 
