@@ -15,9 +15,11 @@ BENCHMARKS: Final = {
     "aging": "space and speed of a cluster after a long mixed workload",
     "checkpoint_load": "the CPU time to load a checkpoint, against another checkout",
     "chunk_server_scale": "a chunk server's start-up time and memory with many replicas",
+    "commands": "the time of short commands, beside mc and rclone",
     "erasure": "space, master memory and read speed with erasure coding",
     "extents": "CPU time of commands on a file with many extents",
     "full_quota": "the speed of one user of a mount while another copies into a full quota",
+    "growth": "the CPU time of every command and interface with N and 10 N files",
     "hard_disks": "a chunk server's cold start and large puts on emulated hard disks",
     "home_link": "`dfs sync` over slow links, directly and through `ssh -D`",
     "idle_mounts": "the speed of one writer with and without many idle mounts",
@@ -32,6 +34,7 @@ BENCHMARKS: Final = {
     "state_scale": "a master's memory, checkpoints and restart with a million files",
     "versions": "the speed and master memory of a versioned bucket",
     "watch": "the memory, CPU time and event delay of `dfs watch` on a large tree",
+    "worst_requests": "the leader's longest pause and elections under the most expensive requests",
 }
 
 
