@@ -11,10 +11,12 @@ from dfs.net.parts import ClientTraffic
 from dfs.rules.checksum import BLOCK_SIZE
 from dfs.rules.ids import ChunkHandle
 from dfs.runtime.metrics import CountersByLabel, Histogram
+from dfs.system.memory import map_memory
 from dfs.system.waits import Condition
 
 STREAMS_MAX = 64  # concurrent chunk writes; more would only slow each other down
 READS_MAX = 256  # concurrent reads; each needs a thread and a descriptor, but no buffer
+DIRECT_READS_MAX = 16  # concurrent reads with direct I/O, which need a buffer; further ones use the page cache
 STREAM_WAIT_S = 1.0  # how long a request waits for a slot before it is rejected
 APPENDS_SIZE_MAX = 256 * 1024 * 1024  # bytes of appended records waiting to be committed
 RANGES_MEMORY_MAX = 64 * 1024 * 1024  # bytes of range reads in progress, which are buffered instead of using sendfile
@@ -79,7 +81,7 @@ class Slots:
     def _wait(self) -> None:
         self._waiting += 1
         try:
-            is_free = self._changed.wait_for(self._is_free, self._wait_s or STREAM_WAIT_S)
+            is_free = self._changed.wait_for(self._is_free, STREAM_WAIT_S if self._wait_s is None else self._wait_s)
         finally:
             self._waiting -= 1
         if not is_free:
@@ -132,19 +134,17 @@ class KeyShares:
 class Streams(Slots):
     """Limits concurrent chunk transfers, and gives each a reusable buffer of `buffer_size` bytes."""
 
-    def __init__(self, name: str, slots_max: int, buffer_size: int) -> None:
-        super().__init__(name, slots_max)
-        self._buffer_size = buffer_size
-        self._buffers: list[memoryview] = []  # free buffers; the pool grows to the peak concurrency
+    def __init__(self, name: str, slots_max: int, buffer_size: int, wait_s: float | None = None) -> None:
+        super().__init__(name, slots_max, wait_s)
+        # One mapping aligns the buffers for direct I/O, and gets huge pages. Only those that are used take memory.
+        memory = memoryview(map_memory(slots_max * buffer_size))
+        self._buffers = [memory[start : start + buffer_size] for start in range(0, len(memory), buffer_size)]
 
     @contextlib.contextmanager
     def slot(self) -> Iterator[memoryview]:
         """Wait until the concurrency limit admits another transfer, and yield a buffer for it."""
         with self:
-            try:
-                buffer = self._buffers.pop()
-            except IndexError:
-                buffer = memoryview(bytearray(self._buffer_size))
+            buffer = self._buffers.pop()
             try:
                 yield buffer
             finally:

@@ -25,6 +25,7 @@ from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel, Received, expect
 from dfs.net.parts import LinkSample, ReplicaReport
 from dfs.net.security.auth import ClusterKey
+from dfs.net.security.caller import NODE
 from dfs.rules.checksum import CRC_SIZE, Buffer, block_count
 from dfs.rules.ids import ChunkHandle, ServerId, id_text
 from dfs.runtime.clock import NOW, Deadline
@@ -67,6 +68,8 @@ class Upstream:
         self.timeout_s = _sender_timeout_s(opening)
         self.stall_s = STALL_MAX_S
         self.peer = channel.address
+        # The page cache lets a plaintext read copy nothing. With TLS, a direct read is as cheap as a cached one.
+        self.may_bypass_cache = channel.is_encrypted or channel.caller != NODE
         self.unread = opening.payload_size  # payload bytes of the current message not yet read
         self._channel = channel
         self._message = opening  # whose payload is next
@@ -251,7 +254,9 @@ class ChunkTransfer:
         After an error, `upstream.is_lost` is true if the connection can no longer carry the error reply.
         """
         with self._attribute_disk_errors():
-            writer = self._store.create(opening.handle, uses_reserve=self._may_use_reserve(opening))
+            writer = self._store.create(
+                opening.handle, uses_reserve=self._may_use_reserve(opening), may_bypass_cache=upstream.may_bypass_cache
+            )
             upstream.stall_s = STALL_MAX_S - STALL_STEP_S * len(opening.chain)
             downstream: Downstream | None = None
             try:

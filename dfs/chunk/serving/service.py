@@ -22,12 +22,15 @@ from dfs.chunk.serving.groups import ConversionRequest, Conversions, decoded_rep
 from dfs.chunk.serving.local_socket import LocalSocketService
 from dfs.chunk.serving.masking import MaskedReplica
 from dfs.chunk.storage.backups import BACKUP_MESSAGES, BackupStore
+from dfs.chunk.storage.descriptors import OpenReplica
+from dfs.chunk.storage.direct_io import DIRECT_SIZE_MIN, read_direct
 from dfs.chunk.storage.disk import Disk
 from dfs.chunk.storage.replicas import ChunkStore, ReplicaReader, checksums_of, ranges_size, read_bytes, read_ranges
 from dfs.chunk.storage.writeback import load_pages
 from dfs.chunk.strays import StoredChunks
 from dfs.chunk.streams import (
     BUFFER_SIZE,
+    DIRECT_READS_MAX,
     RANGES_MEMORY_MAX,
     READS_MAX,
     STREAMS_MAX,
@@ -96,6 +99,7 @@ class ChunkService:
         self._transfer = ChunkTransfer(store, self.peers, address, self._admission.may_use_reserve)
         self._writes = Streams("chunk writes", STREAMS_MAX, BUFFER_SIZE)
         self._reads = Slots("chunk reads", READS_MAX)
+        self._direct_reads = Streams("direct reads", DIRECT_READS_MAX, BUFFER_SIZE, wait_s=0.0)
         self._ranges = ByteBudget("ranges being read", RANGES_MEMORY_MAX)
         self.meter = ChunkMeter(self._device_of)
         self.replicator = Replicator(
@@ -325,13 +329,29 @@ class ChunkService:
                 data = read_bytes(opened, offset, length)
                 channel.send(reply, deadline, request_id=received.request_id, payload=data)
             else:
-                if length < PIECE_READ_SIZE:
-                    load_pages(opened.fd, opened.start + offset, length)
                 channel.send(reply, deadline, request_id=received.request_id, payload_size=length)
-                channel.send_file(opened.fd, opened.start + offset, length, deadline)
+                if (sent := self._send_unread(channel, opened, offset, length, deadline)) < length:
+                    if length < PIECE_READ_SIZE:
+                        load_pages(opened.fd, opened.start + offset, length)
+                    channel.send_file(opened.fd, opened.start + offset + sent, length - sent, deadline)
         except DiskFailed as error:
             self._suspect(opened.footer.handle, error)
             raise
+
+    def _send_unread(self, channel: Channel, opened: ReplicaReader, offset: int, size: int, deadline: Deadline) -> int:
+        """Send blocks with direct I/O during the first read of a replica that was written so. Return the bytes sent.
+
+        Much data is read only once, and filling the page cache would slow that read. The next read fills it.
+        """
+        sent = 0
+        if isinstance(opened, OpenReplica) and opened.unread_size > 0 and size >= DIRECT_SIZE_MIN:
+            opened.unread_size -= size
+            with contextlib.suppress(Overloaded), self._direct_reads.slot() as buffer:
+                for piece in read_direct(opened.fd, offset, size, buffer):
+                    channel.send_bytes(piece, deadline)
+                    deadline.restart()
+                    sent += len(piece)
+        return sent
 
     def _send_masked_blocks(
         self, channel: Channel, received: Received, opened: ReplicaReader, request: m.ReadChunk, partial: Grant

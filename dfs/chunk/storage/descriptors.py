@@ -38,7 +38,7 @@ class OpenReplica(OpenFile):
     Implements dfs.chunk.storage.replicas.ReplicaReader.
     """
 
-    __slots__ = ("_cache", "data", "edges", "footer", "is_shared", "start")
+    __slots__ = ("_cache", "data", "edges", "footer", "is_shared", "start", "unread_size")
 
     def __init__(self, cache: DescriptorCache[OpenReplica], fd: int, footer: Footer) -> None:
         super().__init__(fd)
@@ -46,6 +46,7 @@ class OpenReplica(OpenFile):
         self.footer = footer
         self.start = 0
         self.is_shared = False
+        self.unread_size = 0  # bytes left of the first read of a replica that was written with direct I/O
         self.data: bytes | None = None
         self.edges: EdgeChecksumCache | None = EdgeChecksumCache(footer.length, footer.checksums)
 

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from dfs.chunk.storage.direct_io import DirectIo
 from dfs.chunk.storage.identity import DRAINING_FILE, DataDirectory, check_returned
 from dfs.chunk.storage.layout import CHUNK_SIZE_MAX, TRAILER_SIZE, Footer, data_length, decode_footer, file_size
 from dfs.chunk.storage.quarantine import Quarantine
@@ -114,6 +115,7 @@ class Disk:
         self.damaged = Quarantine(claimed.path / "quarantine")
         self.chunks = claimed.path / "chunks"
         self.index = ReplicaIndex(claimed.path / INDEX_FILE, draft=self.temporary / INDEX_FILE)
+        self.direct = DirectIo(clock)
         self.writers = 0  # replicas being written; maintained by the store
         self.advanced_s = 0.0  # when a write last ended, or began on the idle disk; maintained by the store
         self.chunk_count = 0  # maintained by the store

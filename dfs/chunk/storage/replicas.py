@@ -105,10 +105,13 @@ class ChunkStore(Protocol):
     server_id: ServerId
     changes: ReplicaChanges  # added and removed replicas, for the heartbeats
 
-    def create(self, handle: ChunkHandle, *, uses_reserve: bool = False) -> ReplicaWriter:
+    def create(
+        self, handle: ChunkHandle, *, uses_reserve: bool = False, may_bypass_cache: bool = False
+    ) -> ReplicaWriter:
         """Start writing a new replica. Raise `ChunkExists`, `DiskFull`, `DiskFailed` or `Overloaded`.
 
-        With `uses_reserve`, the replica may use half of `disk_reserve`.
+        With `uses_reserve`, the replica may use half of `disk_reserve`. With `may_bypass_cache`, it may be written with
+        direct I/O, so the data must be in page-aligned buffers.
         """
 
     def publish(self, writers: Sequence[ReplicaWriter]) -> None:

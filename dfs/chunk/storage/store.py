@@ -170,7 +170,10 @@ class FileStore:
     def _open_file(self, path: Path, entry: Entry) -> OpenReplica:
         """Open and cache the file of a large replica; raise `ChunkCorrupt`, `VersionMismatch` or `OSError`."""
         handle = entry[0].handle
-        return self._open.put(handle, self._read_footer(path, handle), lambda: self.catalog.index.get(handle) is entry)
+        opened = self._read_footer(path, handle)
+        if entry[1].direct.take_unread(handle):
+            opened.unread_size = opened.footer.length
+        return self._open.put(handle, opened, lambda: self.catalog.index.get(handle) is entry)
 
     def _read_footer(self, path: Path, handle: ChunkHandle) -> OpenReplica:
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
@@ -184,7 +187,9 @@ class FileStore:
     def _corrupt(self, handle: ChunkHandle, text: str) -> ChunkCorrupt:
         return ChunkCorrupt(text, handle=id_text(handle), server=id_text(self.server_id))
 
-    def create(self, handle: ChunkHandle, *, uses_reserve: bool = False) -> FileReplicaWriter:
+    def create(
+        self, handle: ChunkHandle, *, uses_reserve: bool = False, may_bypass_cache: bool = False
+    ) -> FileReplicaWriter:
         with self._choice_lock:  # so that the next choice counts this writer
             disk = self._choose_disk(uses_reserve=uses_reserve)
             if handle in self.catalog.stranded:
@@ -192,6 +197,7 @@ class FileStore:
             self.catalog.begin_writing(handle, disk)
         writer = self._new_writer(disk, handle)
         writer.uses_reserve = uses_reserve
+        writer.may_bypass_cache = may_bypass_cache and self.fsync  # without fsync, no write waits for the disk
         if not self.volume_chunk_max:
             writer.begin_file()
         return writer

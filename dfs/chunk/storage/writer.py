@@ -48,7 +48,9 @@ class FileReplicaWriter:
         self._crc = 0
         self._flushed = 0  # bytes for which writeback has been started
         self._is_open = True
+        self._direct_size = 0  # bytes that bypassed the page cache
         self.uses_reserve = False
+        self.may_bypass_cache = False
 
     def begin_file(self) -> None:
         """Create the temporary file and write the buffered data to it."""
@@ -81,7 +83,9 @@ class FileReplicaWriter:
                 return
             self.begin_file()
         with self._translate_errors("writing"):
-            write_at(self._fd, data, self._blocks.length)
+            written = self._disk.direct.write(self._fd, data, self._blocks.length) if self.may_bypass_cache else 0
+            self._direct_size += written
+            write_at(self._fd, data[written:], self._blocks.length + written)
             self._blocks.add(len(data), checksums)
             if self._fsync and self._blocks.length - self._flushed >= WRITEBACK_SIZE:
                 start_writeback(self._fd, self._flushed, self._blocks.length - self._flushed)
@@ -136,6 +140,8 @@ class FileReplicaWriter:
             if self._fsync:
                 sync_directory(target.parent)
             self._disk.index.add(self._handle, os.fstat(self._fd), self._crc)
+        if self._direct_size > length // 2:
+            self._disk.direct.add_unread(self._handle)
 
     def discard(self) -> None:
         if not self._is_open:

@@ -68,7 +68,9 @@ class MemoryStore:
         self._held: dict[ChunkHandle, tuple[Replica, int, Footer]] = {}
         self._being_written: set[ChunkHandle] = set()
 
-    def create(self, handle: ChunkHandle, *, uses_reserve: bool = False) -> MemoryReplicaWriter:
+    def create(
+        self, handle: ChunkHandle, *, uses_reserve: bool = False, may_bypass_cache: bool = False
+    ) -> MemoryReplicaWriter:
         with self._lock:
             if handle in self._held or handle in self._being_written:
                 raise ChunkExists(f"chunk {id_text(handle)} already exists on this server; retry with a new handle")

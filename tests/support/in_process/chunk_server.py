@@ -30,10 +30,10 @@ LIMITS = ServeLimits(drain_s=0.0)
 class LoopbackChunkServer:
     """A chunk server on one or more temporary directories."""
 
-    def __init__(self, path: Path, *others: Path) -> None:
+    def __init__(self, path: Path, *others: Path, fsync: bool = False) -> None:
         self.path = path
         self.free: int | None = None
-        self.store = FileStore([path, *others], "test", disk_reserve=0, fsync=False, probe=self._probe)
+        self.store = FileStore([path, *others], "test", disk_reserve=0, fsync=fsync, probe=self._probe)
         self.listener = Listener.bind(f"127.0.0.1:{free_ports(1)[0]}")  # the port is not reused after close
         self.address = self.listener.address
         self.locate_group: Lookup = lambda _: LocateGroupReply(None)  # stands in for the masters

@@ -35,7 +35,7 @@ SYSTEM_ATTRIBUTES = {"st_blocks", "st_rdev", "recvmsg", "recvmsg_into"}
 # What every build of Python has on its system, in addition to PORTABLE_NAMES. On Linux, that is what Linux 3.10 and
 # glibc 2.17 have.
 NAMES_OF_EVERY_BUILD = {
-    "fcntl": "F_GETFL LOCK_EX LOCK_NB LOCK_SH LOCK_UN fcntl flock ioctl lockf",
+    "fcntl": "F_GETFL F_SETFL LOCK_EX LOCK_NB LOCK_SH LOCK_UN fcntl flock ioctl lockf",
     "mmap": "MADV_HUGEPAGE MADV_REMOVE MAP_ANONYMOUS MAP_PRIVATE PAGESIZE PROT_READ mmap",
     "os": "CLONE_NEWNS EX_TEMPFAIL F_OK O_ACCMODE O_CLOEXEC O_DIRECT O_DIRECTORY O_DSYNC O_NOFOLLOW O_NOINHERIT"
     " O_NONBLOCK O_TRUNC POSIX_FADV_DONTNEED POSIX_FADV_WILLNEED POSIX_SPAWN_DUP2 POSIX_SPAWN_OPEN P_ALL"

@@ -10,8 +10,11 @@ from unittest import mock
 import pytest
 
 from dfs.chunk.storage import identity
+from dfs.chunk.storage.direct_io import DIRECT_SIZE_MIN
 from dfs.chunk.storage.store import FileStore
+from dfs.rules.checksum import block_checksums, crc32c
 from dfs.rules.ids import ID_SIZE, ChunkHandle
+from dfs.system.memory import map_memory
 from dfs.testing.replicas import content, put, roomy
 from tests.support.doubles.power_cut_disk import Disk, KilledError
 from tests.support.in_process.draining import DrainingServer
@@ -66,6 +69,34 @@ def test_acknowledged_chunks_survive_a_power_failure(
         disk.lose_power()
     assert kills
     assert found
+
+
+@pytest.mark.long
+def test_direct_write_is_complete_or_absent_if_the_power_fails_at_any_step(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("dfs.chunk.storage.disk.CHUNK_DIRECTORY_COUNT", 1)
+    handle, piece = ChunkHandle(bytes(ID_SIZE)), memoryview(map_memory(DIRECT_SIZE_MIN + 100))
+    piece[:] = data = os.urandom(len(piece))
+    acknowledged = 0
+    for step, seed in itertools.product(range(7), range(4)):
+        path, is_acknowledged = tmp_path / f"{step}-{seed}", False
+        with monkeypatch.context() as patch:
+            with opened(path) as store, suppress(KilledError):
+                disk = Disk(path, patch, random.Random(seed))
+                disk.calls_left = step
+                writer = store.create(handle, may_bypass_cache=True)
+                writer.write(piece, block_checksums(piece))
+                writer.check(len(data), crc32c(data))
+                writer.publish()
+                is_acknowledged, disk.calls_left = True, None
+            disk.calls_left = None
+            disk.lose_power()
+        with opened(path) as store:
+            if is_acknowledged or store.handles():
+                assert content(store, handle) == data, (step, seed)
+        acknowledged += is_acknowledged
+    assert acknowledged == 4, "only the last step lets the write finish"
 
 
 @pytest.mark.long

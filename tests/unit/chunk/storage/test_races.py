@@ -12,7 +12,6 @@ import pytest
 from dfs.chunk.storage.descriptors import DescriptorCache, OpenFile
 from dfs.chunk.storage.replicas import Replica
 from dfs.chunk.storage.store import FileStore
-from dfs.chunk.streams import Streams
 from dfs.errors import ChunkExists
 from dfs.rules.ids import id_text, new_chunk_handle
 from dfs.rules.small_data import VOLUME_CHUNK_MAX
@@ -172,14 +171,6 @@ def test_chunks_are_private_regardless_of_umask(tmp_path: Path) -> None:
     assert {stat.S_IMODE(path.stat().st_mode) for path in paths if path.is_file()} == {0o600}
     assert {stat.S_IMODE(path.stat().st_mode) for path in paths if path.is_dir()} == {0o700}
     assert {"chunks", "volumes"} <= {path.parent.name[:7] if path.is_file() else path.name for path in paths}
-
-
-def test_slot_is_released_when_buffer_allocation_fails() -> None:
-    streams = Streams("writes", 1, 1 << 60)
-    for _ in range(3):  # a leaked slot would make the second attempt raise Overloaded
-        with pytest.raises(MemoryError), streams.slot():
-            pytest.fail("the allocation should have failed")
-    assert streams.active == 0
 
 
 def test_failed_close_does_not_block_the_handle(store: FileStore, monkeypatch: pytest.MonkeyPatch) -> None:
