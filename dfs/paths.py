@@ -150,7 +150,8 @@ def split(path: str, has_escapes: bool = True) -> tuple[str, ...]:
     parts = tuple(path[1:].split("/"))
     if len(parts) > PATH_DEPTH_MAX:
         raise InvalidName(f"path of {len(parts)} components is over the limit of {PATH_DEPTH_MAX}: {path[:80]!r}…")
-    if size > NAME_SIZE_MAX or "\0" in path or not _NO_NAMES.isdisjoint(parts):  # otherwise every component is valid
+    may_be_long = size > NAME_SIZE_MAX and max(map(len, parts)) * (1 if path.isascii() else 4) > NAME_SIZE_MAX
+    if may_be_long or "\0" in path or not _NO_NAMES.isdisjoint(parts):  # otherwise every component is valid
         for part in parts:
             check_name(part, has_escapes)
     return parts

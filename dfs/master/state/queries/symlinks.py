@@ -30,6 +30,8 @@ def follow(parts: StateParts, path: str, is_followed: bool = True, root: str = R
     found: Node | None = parts.namespace.root
     if not _UNNORMALIZED.isdisjoint(names):
         return path
+    if not (parts.restore or parts.sweeps or SNAPSHOTS in names) and is_below(path, root) and _is_plain(found, names):
+        return path  # fast path: no component needs a check
     while names:
         name = names.pop()
         if name in ("", "."):
@@ -62,6 +64,15 @@ def follow(parts: StateParts, path: str, is_followed: bool = True, root: str = R
     if not is_below(current, root):
         raise OutsideRoot(path)
     return current if count else path
+
+
+def _is_plain(node: Node | None, names: list[str]) -> bool:
+    """Whether no symbolic link is at or above a path. `names` are its components in reverse order."""
+    for name in reversed(names):
+        if not isinstance(node, Directory):
+            break
+        node = node.entries.get(name)
+    return node is None or not node.attributes.link
 
 
 def _child(parts: StateParts, current: str, node: Node | None, name: str) -> Node | None:
