@@ -4,12 +4,14 @@ import io
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from stat import S_ISDIR, S_ISREG
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from dfs import paths
+from dfs.client.calls.batches import Outcome, in_batches, outcomes_of
 from dfs.client.namespace import NamespaceCalls, core_of
 from dfs.client.parallel import Cancellation, in_order
 from dfs.client.plan import located_in
@@ -30,7 +32,7 @@ from dfs.errors import (
 from dfs.net import messages as m
 from dfs.net.directory_keys import is_directory_key
 from dfs.net.messages import ABSENT, FileRange
-from dfs.net.parts import FileFailure, FileStatus, NewAttributes
+from dfs.net.parts import FileStatus, NewAttributes
 from dfs.net.stamps import NULL_ID, LockMode, Stamp, VersionLock, stamp_of, stored_stamp
 from dfs.rules.checksum import Buffer
 from dfs.rules.ids import ChunkHandle
@@ -312,11 +314,16 @@ class ObjectTree:
 
         Files go to the trash unless `skip_trash` is set. A directory is removed as soon as it is empty.
         """
-        versions = list((keys if isinstance(keys, Mapping) else dict.fromkeys(keys, 0)).items())
+        entries: dict[str, m.DeletedEntry] = {}
         failures: dict[str, DfsError] = {}
-        for first in range(0, len(versions), m.DELETE_ENTRIES_MAX):
-            failures |= self._delete_batch(versions[first : first + m.DELETE_ENTRIES_MAX], skip_trash=skip_trash)
-        return failures
+        for key, version in (keys if isinstance(keys, Mapping) else dict.fromkeys(keys, 0)).items():
+            try:
+                entries[key] = m.DeletedEntry(self.path_of(key), version, key.endswith("/"))
+            except InvalidName as error:
+                failures[key] = error
+        request = m.DeleteMany(NO_CALL, (), self._depth, skip_trash)
+        outcomes = in_batches(list(entries.values()), partial(self._delete, request))
+        return failures | {key: it for key, it in zip(entries, outcomes, strict=True) if isinstance(it, DfsError)}
 
     def delete_versions(
         self,
@@ -325,20 +332,14 @@ class ObjectTree:
         skip_trash: bool = False,
         bypass: bool = False,
     ) -> list[DfsError | str]:
-        """Delete up to 1,000 versions and keys by their full paths, in order.
+        """Delete versions and keys by their full paths, in order.
 
         Return for each its error, or else the ID of the delete marker that it added or deleted, or "". A locked version
         gives `NotPermitted`. `bypass` overrides the governance mode, for which an access key needs the govern right.
         """
-        request = m.DeleteVersions(NO_CALL, tuple(entries), self._depth, skip_trash, bypass)
-        try:
-            reply = self._core.change(lambda call: replace(request, call=call), m.DeleteVersionsReply)
-        except (AccessDenied, InvalidName) as error:  # one entry has caused the refusal of the whole request
-            if len(entries) <= 1:
-                return [error] * len(entries)
-            return [self.delete_versions([it], skip_trash=skip_trash, bypass=bypass)[0] for it in entries]
-        results = dict[int, DfsError | str](reply.markers) | {it.index: _error_of(it) for it in reply.failures}
-        return [results.get(index, "") for index in range(len(entries))]
+        return in_batches(
+            entries, partial(self._delete, m.DeleteVersions(NO_CALL, (), self._depth, skip_trash, bypass))
+        )
 
     def change_version(
         self,
@@ -363,27 +364,17 @@ class ObjectTree:
 
         Otherwise raise `DirectoryNotEmpty`. Directories named `hidden` are deleted with their contents.
         """
-        for failure in self._delete((m.DeletedEntry(self.root, is_directory=True),), skip_trash=True, hidden=hidden):
-            raise _error_of(failure)
+        request = m.DeleteMany(NO_CALL, (), self._depth, skip_trash=True, hidden=hidden)
+        if isinstance(outcome := self._delete(request, (m.DeletedEntry(self.root, is_directory=True),))[0], DfsError):
+            raise outcome
 
-    def _delete_batch(self, batch: list[tuple[str, int]], *, skip_trash: bool) -> dict[str, DfsError]:
+    def _delete(self, template: m.DeleteMany | m.DeleteVersions, entries: tuple[m.DeletedEntry, ...]) -> list[Outcome]:
+        kind = m.DeleteVersionsReply if isinstance(template, m.DeleteVersions) else m.CommitManyReply
         try:
-            entries = tuple(m.DeletedEntry(self.path_of(key), version, key.endswith("/")) for key, version in batch)
-            return {batch[it.index][0]: _error_of(it) for it in self._delete(entries, skip_trash=skip_trash)}
-        except (AccessDenied, InvalidName) as error:  # one key has caused the refusal of the whole request
-            if len(batch) == 1:
-                return {batch[0][0]: error}
-        failures: dict[str, DfsError] = {}
-        for entry in batch:
-            failures |= self._delete_batch([entry], skip_trash=skip_trash)
-        return failures
-
-    def _delete(
-        self, entries: tuple[m.DeletedEntry, ...], *, skip_trash: bool, hidden: str = ""
-    ) -> tuple[FileFailure, ...]:
-        return self._core.change(
-            lambda call: m.DeleteMany(call, entries, self._depth, skip_trash, hidden), m.CommitManyReply
-        ).failures
+            reply = self._core.change(lambda call: replace(template, call=call, entries=entries), kind)
+        except (AccessDenied, InvalidName) as error:  # one entry has caused the refusal of the whole request
+            return [error] if len(entries) == 1 else [self._delete(template, (it,))[0] for it in entries]
+        return outcomes_of(reply, len(entries))
 
     def _commit(
         self, key: str, attributes: NewAttributes | None, version: int, lock: VersionLock | None
@@ -448,10 +439,6 @@ def _relative(start: str | None, above: str) -> str | None:
     if start is None or start.startswith(above):
         return start and start[len(above) :]
     return "" if start < above else None
-
-
-def _error_of(failure: FileFailure) -> DfsError:
-    return m.ErrorReply(failure.code, failure.text).error()
 
 
 def _missing(path: str) -> NotFound:

@@ -14,8 +14,11 @@ from os import PathLike
 from pathlib import Path
 from typing import Final
 
+from msgspec.structs import replace
+
 from dfs import paths
 from dfs.client.calls.attributes import as_copy, attributes_of, creator, kept_time_us, local_mode, with_creator
+from dfs.client.calls.batches import finished_count
 from dfs.client.local_files import local_error
 from dfs.client.parallel import Cancellation, in_order
 from dfs.client.write.pace import Pace
@@ -27,6 +30,7 @@ from dfs.net import messages as m
 from dfs.net.parts import NewAttributes, PackedFile
 from dfs.rules.checksum import Buffer
 from dfs.rules.small_data import PACK_SIZE, PACKED_FILE_SIZE_MAX
+from dfs.rules.work import WORK_MAX, BatchWork
 from dfs.system.descriptors import NO_BLOCK, open_file, read_next
 
 CONCURRENT_PACKS: Final = 3  # overlaps storing and committing; about 20 MiB of memory with the packs being filled
@@ -85,10 +89,20 @@ class _Pack:
     content: PackBuilder
     items: list[PackItem] = field(default_factory=list)
     files: list[PackedFile] = field(default_factory=list)
+    work: BatchWork = field(default_factory=BatchWork)
 
     def check_room(self, size: int) -> None:
         if not self.content.has_room(max(1, size)):
             raise _PackFull
+
+    def without_first(self, count: int) -> _Pack:
+        """Return a new pack with the other files. A chunk can be committed only once, so their data is copied."""
+        data, files = self.content.data, self.files[count:]
+        rest = _Pack(PackBuilder(sum(extent.length for file in files for extent in file.extents)), self.items[count:])
+        for file in files:
+            content = b"".join(data[it.offset : it.offset + it.length] for it in file.extents)
+            rest.files.append(replace(file, extents=rest.content.add(content)))
+        return rest
 
 
 @dataclass(slots=True, kw_only=True)
@@ -117,7 +131,7 @@ class Packer:
         """Read the small files on the calling thread, and yield each pack (a shared chunk's data) when it is full."""
         pack = _Pack(PackBuilder(self.pace.size))
         for item in items:
-            if len(pack.files) == m.PACKED_FILES_MAX:
+            if len(pack.files) == m.PACKED_FILES_MAX or pack.work.total >= WORK_MAX:
                 yield pack
                 pack = _Pack(PackBuilder(self.pace.size))
             try:
@@ -138,6 +152,7 @@ class Packer:
                 else:
                     pack.items.append(item)
                     pack.files.append(file)
+                    pack.work.add(path)
         if pack.files:
             yield pack
 
@@ -188,6 +203,11 @@ class Packer:
         return PackedFile(path, pack.content.take(size), mtime_ms, item.version, new)
 
     def _store(self, pack: _Pack) -> None:
+        while pack.files:
+            pack = pack.without_first(self._store_first(pack))
+
+    def _store_first(self, pack: _Pack) -> int:
+        """Store a pack, and return the number of its files that the masters have handled within their work budget."""
         self.cancellation.check()
         began_s = time.monotonic()
         data, overwrite, parents = pack.content.data, self.overwrite, self.parents
@@ -195,14 +215,17 @@ class Packer:
             failed = self.upload.store_files(
                 data, pack.files, self.replication, self.cancellation, overwrite=overwrite, parents=parents
             )
+            count = finished_count([failed.get(index) for index in range(len(pack.files))])
         except DfsError as error:
+            count = len(pack.files)
             failed = dict.fromkeys(range(len(pack.items)), error)
         self.pace.record(len(data), began_s)
-        for index, (item, file) in enumerate(zip(pack.items, pack.files, strict=True)):
+        for index, (item, file) in enumerate(zip(pack.items[:count], pack.files[:count], strict=True)):
             if index in failed:
                 self.events.failed(item, failed[index])
             else:
                 self.events.stored(item, sum(extent.length for extent in file.extents))
+        return count
 
 
 def _read_all(fd: int, view: memoryview) -> int:

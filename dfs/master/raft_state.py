@@ -52,6 +52,7 @@ from dfs.master.state.levels import (
     LEVEL_REMOVED_QUOTAS,
 )
 from dfs.master.state.old_formats.level1_errors import stored_text
+from dfs.master.state.operations.batches import Batch
 from dfs.master.state.operations.declarations import Command, Handler, select
 from dfs.master.state.operations.directory_ctimes import start_directories
 from dfs.master.state.operations.request_paths import followed
@@ -211,6 +212,8 @@ class MasterState:
         """Resolve, authorize and apply a mutation; raise its error."""
         parts, declared = self._parts, COMMANDS[type(command)]
         found = followed(parts, command) if key is None else authorize(parts, key, command)
+        if isinstance(declared.batch, Batch):
+            found = declared.batch.fitting(parts, found)
         if declared.needs_seal(found):
             parts.tails.check_sealed(found)
         if self.on_share is not None and declared.shares:
@@ -220,7 +223,7 @@ class MasterState:
         if parts.level >= LEVEL_ACTORS and type(command) is not m.WriteBack:  # each change of a batch has its own user
             parts.trash.record_actor(first_trash_id, None if key is None else key.name, command.call.uid)
         self._record_success(found, declared)
-        return reply
+        return declared.batch.completed(command, found, reply) if isinstance(declared.batch, Batch) else reply
 
     def _execute_deferred(self, key: m.KeyRecord | None, command: m.Mutation, handler: Handler) -> m.Message:
         return self._execute(command, handler if key is None else partial(_as_key, key, handler), key)

@@ -20,8 +20,10 @@ from msgspec.structs import replace
 
 from dfs import paths
 from dfs.client import DfsClient
+from dfs.client.calls.batches import Outcome, delete_all
 from dfs.client.namespace import core_of
 from dfs.client.objects import KeyVersion
+from dfs.client.write.upload import NO_CALL
 from dfs.errors import (
     AccessDenied,
     ConfigError,
@@ -35,7 +37,7 @@ from dfs.errors import (
 )
 from dfs.net import messages as m
 from dfs.net.directory_keys import is_stored
-from dfs.net.parts import BUCKET_XATTRS, FileFailure, FileStatus, Kind, NewAttributes
+from dfs.net.parts import BUCKET_XATTRS, FileStatus, Kind, NewAttributes
 from dfs.rules.formatting import rough_duration
 from dfs.rules.upload_names import UPLOADS, id_of
 from dfs.runtime.log import get_logger
@@ -257,8 +259,8 @@ class Expiry:
     def _delete_objects(self, client: DfsClient, bucket: _Bucket, listed: Iterable[tuple[str, FileStatus]]) -> None:
         if entries := tuple(expired_entries(bucket.rules, bucket.path, listed, self._now_ms(), self._day_ms)):
             fields = entries, len(paths.split(bucket.path)), bucket.stored_rules, self._settings.skip_trash
-            reply = core_of(client).change(lambda call: m.ExpireObjects(call, *fields), m.CommitManyReply)
-            if count := self._count_deleted(bucket, len(entries), reply.failures):
+            outcomes = delete_all(core_of(client).change, m.ExpireObjects(NO_CALL, *fields))
+            if count := self._count_deleted(bucket, outcomes):
                 log.info("objects_expired", directory=bucket.path, count=count)
 
     def _delete_versions(self, client: DfsClient, bucket: _Bucket, expired: Iterable[KeyVersion]) -> None:
@@ -267,19 +269,18 @@ class Expiry:
             for key, status, stamp, _ in expired
         )
         depth, skip_trash = len(paths.split(bucket.path)), self._settings.skip_trash
-        reply = core_of(client).change(
-            lambda call: m.DeleteVersions(call, entries, depth, skip_trash, only_old=True, rules=bucket.stored_rules),
-            m.DeleteVersionsReply,
-        )
+        request = m.DeleteVersions(NO_CALL, entries, depth, skip_trash, only_old=True, rules=bucket.stored_rules)
+        outcomes = delete_all(core_of(client).change, request)
         # A version may have been locked since the listing, and those of a mirror expire at its source.
-        if count := self._count_deleted(bucket, len(entries), reply.failures, NotPermitted.code, ReadOnly.code):
+        if count := self._count_deleted(bucket, outcomes, NotPermitted.code, ReadOnly.code):
             log.info("noncurrent_versions_expired", directory=bucket.path, count=count)
 
-    def _count_deleted(self, bucket: _Bucket, sent: int, failures: Sequence[FileFailure], *expected_codes: str) -> int:
+    def _count_deleted(self, bucket: _Bucket, outcomes: Sequence[Outcome], *expected_codes: str) -> int:
+        failures = [it for it in outcomes if isinstance(it, DfsError)]
         for failure in failures:
             if failure.code not in (Conflict.code, NotFound.code, *expected_codes):
-                self._fail(bucket.path, failure.text)
-        self._counters.objects += (count := sent - len(failures))
+                self._fail(bucket.path, failure.message)
+        self._counters.objects += (count := len(outcomes) - len(failures))
         return count
 
     def _abort_uploads(self, client: DfsClient, bucket: _Bucket) -> None:

@@ -6,11 +6,13 @@ from itertools import batched, takewhile
 from typing import Final
 
 from dfs import paths
+from dfs.client.calls.batches import delete_all
 from dfs.client.calls.versions import Version
 from dfs.client.namespace import NamespaceCalls, core_of
 from dfs.client.versioning.lookup import by_name, history, root_of, roots_below, with_id
 from dfs.client.versioning.report import VersionsReport
-from dfs.errors import InvalidArgument
+from dfs.client.write.upload import NO_CALL
+from dfs.errors import DfsError, InvalidArgument
 from dfs.net import messages as m
 
 BATCH_MAX: Final = 250  # versions per command, so that the masters' other clients do not wait long
@@ -58,13 +60,10 @@ class Removal:
 
     def _delete(self, batch: list[Version], root_depth: int, *, only_old: bool) -> None:
         entries = tuple(m.DeletedVersion(it.path, version_id=it.version_id) for it in batch)
-        reply = core_of(self._client).change(
-            lambda call: m.DeleteVersions(call, entries, root_depth, *self._options, only_old), m.DeleteVersionsReply
-        )
-        failures = {it.index: m.ErrorReply(it.code, it.text).error() for it in reply.failures}
-        for index, version in enumerate(batch):
-            if index in failures:
-                self._report.failures.append((version.path, failures[index]))
+        request = m.DeleteVersions(NO_CALL, entries, root_depth, *self._options, only_old)
+        for version, outcome in zip(batch, delete_all(core_of(self._client).change, request), strict=True):
+            if isinstance(outcome, DfsError):
+                self._report.failures.append((version.path, outcome))
             else:
                 self._report.removed_count += 1
                 self._report.removed_size += version.status.size if version.status else 0

@@ -84,9 +84,11 @@ class Pruner:
         From feature level 4 on, an empty directory that stays is marked, so that it does not become a key.
         """
         parts = self._parts
-        while len(split(path)) > self._root_depth:
-            resolved = parts.namespace.force(path)
-            node = resolved.node
+        if (depth := len(split(path))) <= self._root_depth:
+            return
+        resolved = parts.namespace.force(path)
+        for _ in range(depth - self._root_depth):
+            path, node = resolved.path, resolved.node
             if not isinstance(node, Directory) or len(node.entries):
                 return
             if IMPLICIT not in node.attributes.xattrs or self._is_relied_on(path, node):
@@ -94,7 +96,7 @@ class Pruner:
                     self._mark(resolved, EMPTIED)
                 return
             parts.namespace.discard(resolved, parts.now_us)
-            path = parent(path)
+            resolved = resolved.parent()
 
     def _is_relied_on(self, path: str, node: Directory) -> bool:
         """Whether a directory has been watched or mounted, or has a quota, snapshot, access key or schedule."""

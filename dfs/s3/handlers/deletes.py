@@ -60,7 +60,7 @@ def delete_object(context: Context) -> Response:
 
 
 def delete_objects(context: Context) -> Response:
-    """Delete up to 1,000 keys and versions with one command. Each succeeds or fails by itself."""
+    """Delete up to 1,000 keys and versions. Each succeeds or fails by itself."""
     request = parse_document(context.payload.read(DOCUMENT_SIZE_MAX), "Delete")
     objects = request.findall("Object")
     if not 1 <= len(objects) <= KEYS_MAX or not all(entry.findtext("Key") for entry in objects):

@@ -4,7 +4,7 @@ All paths, revisions and the combined quota use are validated before any change.
 `commit_many`, in which none of them can fail any more.
 """
 
-from dfs.errors import InvalidArgument, NotADirectory
+from dfs.errors import InvalidArgument, LimitExceeded, NotADirectory
 from dfs.master.state.handlers.content_commands import (
     attributes_at,
     check_replication,
@@ -19,12 +19,14 @@ from dfs.master.state.handlers.tree_commands import modification_us
 from dfs.master.state.operations.declarations import Change, mutation
 from dfs.master.state.operations.lookups import follow
 from dfs.master.state.operations.rights import Rights
-from dfs.master.state.parts import StateParts
+from dfs.master.state.parts import SUBTREE_MAX, StateParts
+from dfs.master.state.tree.namespace import ResolvedPath
 from dfs.master.state.tree.nodes import stored_size_of
 from dfs.master.state.tree.quotas import Growth, growths
 from dfs.master.state.versions.rule import Effect
 from dfs.net import messages as m
-from dfs.paths import join, shown
+from dfs.paths import parent, shown
+from dfs.rules.feature_level import LEVEL_WORK_BUDGET
 
 
 @mutation(
@@ -40,6 +42,14 @@ from dfs.paths import join, shown
 )
 def commit_together(parts: StateParts, command: m.CommitTogether) -> m.CommitManyReply:
     """Create or replace all files, or raise the error of the first invalid one and change nothing."""
+    with parts.namespace.remembering_directories():
+        _validate(parts, command)
+    reply = commit_many(parts, command)
+    assert not reply.failures, "a file failed after validation"
+    return reply
+
+
+def _validate(parts: StateParts, command: m.CommitTogether) -> None:
     replication = command.replication or parts.replication
     check_replication(replication)
     check_content(parts, command.chunks, [extent for file in command.files for extent in file.extents])
@@ -59,19 +69,25 @@ def commit_together(parts: StateParts, command: m.CommitTogether) -> m.CommitMan
                 raise InvalidArgument(f"{shown(file.path)} is a hard link to another file in the same request")
             updated.add(resolved.node.inode)
             require_extents(parts, resolved, len(file.extents))
-        above = "/" + "/".join(file.path.split("/")[1 : len(resolved.chain)])
-        names = int(resolved.node is None)
-        for name in resolved.missing:
-            above = join(above, name)
-            if above in paths:
-                raise NotADirectory(f"{shown(file.path)}: the same request commits {shown(above)} as a file")
-            names += above not in made
-            made.add(above)
+        new = _missing_directories(resolved, made)
+        if conflicts := [above for above in new if above in paths]:
+            raise NotADirectory(f"{shown(file.path)}: the same request commits {shown(conflicts[-1])} as a file")
+        made.update(new)
+        if len(made) > SUBTREE_MAX and parts.level >= LEVEL_WORK_BUDGET:
+            raise LimitExceeded(f"a transaction can create at most {SUBTREE_MAX} directories; create them beforehand")
+        names = len(new) + (resolved.node is None)
         size = sum(extent.length for extent in file.extents) * replication
         parts.require_file_size(size)
         growth += growths(resolved, names, size - (0 if resolved.node is None else stored_size_of(resolved.node)))
     parts.quotas.check(growth)
     parts.require_total(sum(item.names for item in growth), sum(item.stored_size for item in growth))
-    reply = commit_many(parts, command)
-    assert not reply.failures, "a file failed after validation"
-    return reply
+
+
+def _missing_directories(resolved: ResolvedPath, made: set[str]) -> list[str]:
+    """Return the missing ancestors of a file that no earlier file needs, deepest first."""
+    found, path = [], resolved.path
+    for _ in resolved.missing:
+        if (path := parent(path)) in made:
+            break
+        found.append(path)
+    return found

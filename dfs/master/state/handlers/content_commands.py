@@ -10,6 +10,7 @@ from functools import partial
 
 from dfs.errors import AlreadyExists, Conflict, DfsError, InvalidArgument, IsADirectory, LimitExceeded, Overloaded
 from dfs.master.state import error_texts, file_extents
+from dfs.master.state.budget import LINKED_NAMES_MAX
 from dfs.master.state.content import extent_tree
 from dfs.master.state.content import extents as packing
 from dfs.master.state.content.delayed_truncation import data_spans, merged_content, survivors_of
@@ -34,6 +35,7 @@ from dfs.master.state.levels import (
 )
 from dfs.master.state.old_formats.level1_errors import stored_text
 from dfs.master.state.operations import effects
+from dfs.master.state.operations.batches import Batch
 from dfs.master.state.operations.declarations import Change, mutation
 from dfs.master.state.operations.lookups import follow
 from dfs.master.state.operations.rights import APPEND, WRITE, Need, Rights, need_to_put, on_path
@@ -50,10 +52,10 @@ from dfs.net import messages as m
 from dfs.net.attributes import Attributes, changed, new_file, umask_of, with_replication, without_content_xattrs
 from dfs.net.parts import FileFailure, NewAttributes, PackedFile
 from dfs.paths import INODE_MARK, is_below, shown
+from dfs.rules.feature_level import LEVEL_WORK_BUDGET
 from dfs.rules.ids import ID_SIZE
 from dfs.rules.inheritance import without_set_ids
 
-LINKED_NAMES_MAX = 4_000  # hard links that one command updates, which takes about 0.2 s
 _EXTENTS_PER_NAME = 64  # referencing this many extents costs as much as updating a name
 FAILURE_TEXT_MAX = 300  # characters; the session table stores the reply until the client acknowledges it
 
@@ -145,15 +147,23 @@ def needs_to_commit_many(request: m.CommitMany | m.CommitTogether) -> Sequence[N
     shares=(),
     new_chunks="chunks",
     versions={"files": Effect.PUT},
+    batch=Batch("files", m.PACKED_FILES_MAX),
     is_user_change=True,
 )
 def commit_many(parts: StateParts, command: m.CommitMany | m.CommitTogether) -> m.CommitManyReply:
     """Create or replace many files that share chunks. Replaced content is released immediately."""
+    with parts.namespace.remembering_directories():
+        return _commit_many(parts, command)
+
+
+def _commit_many(parts: StateParts, command: m.CommitMany | m.CommitTogether) -> m.CommitManyReply:
     if len(command.files) > m.PACKED_FILES_MAX:
         raise LimitExceeded(error_texts.TOO_MANY_FILES(count=len(command.files), limit=m.PACKED_FILES_MAX))
     replication = command.replication or parts.replication
     check_replication(replication)
-    content = check_content(parts, command.chunks, [extent for file in command.files for extent in file.extents])
+    used = [extent for file in command.files for extent in file.extents]
+    may_be_cut = type(command) is m.CommitMany and parts.level >= LEVEL_WORK_BUDGET  # then a chunk can be unused
+    content = check_content(parts, command.chunks, used, allows_unused=may_be_cut)
     costly = costly_files(parts, command)
     _unshare_parents(parts, command, costly)
     _reclaim_quotas(parts, command, content.size * replication)

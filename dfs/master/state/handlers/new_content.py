@@ -35,7 +35,9 @@ class Content(NamedTuple):
         return sum(length for _, _, length in self.extents)
 
 
-def check_content(parts: StateParts, chunks: Sequence[NewChunk], extents: Sequence[NewExtent]) -> Content:
+def check_content(
+    parts: StateParts, chunks: Sequence[NewChunk], extents: Sequence[NewExtent], *, allows_unused: bool = False
+) -> Content:
     """Validate a request's content: each chunk must be new, valid and used, and each extent a hole or within a chunk.
 
     The largest possible request, with 65,536 chunks and extents, takes 70 ms.
@@ -73,7 +75,7 @@ def check_content(parts: StateParts, chunks: Sequence[NewChunk], extents: Sequen
             )
         counts[number] += 1
         found.append((chunk.handle, offset, length))
-    if 0 in counts:
+    if 0 in counts and not allows_unused:
         raise InvalidArgument(error_texts.UNUSED_CHUNK())
     return Content(found, counts, lengths)
 

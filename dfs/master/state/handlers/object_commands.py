@@ -3,19 +3,19 @@
 Each handler validates first and then modifies the state. `delete_many` applies this rule per entry.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
 from msgspec.structs import replace
 
 from dfs import errors
 from dfs.master.state import error_texts, file_extents
+from dfs.master.state.budget import LINKED_NAMES_MAX
 from dfs.master.state.content import extent_tree, extents
 from dfs.master.state.content.extent_tree import Piece
 from dfs.master.state.handlers import tree_commands
 from dfs.master.state.handlers.content_commands import (
     FAILURE_TEXT_MAX,
-    LINKED_NAMES_MAX,
     attributes_at,
     check_replication,
     put_file,
@@ -28,6 +28,7 @@ from dfs.master.state.levels import (
     LEVEL_HIDDEN_UPLOADS,
 )
 from dfs.master.state.operations import effects
+from dfs.master.state.operations.batches import Batch
 from dfs.master.state.operations.declarations import Change, mutation
 from dfs.master.state.operations.lookups import LITERAL, LITERAL_OR_EMPTY
 from dfs.master.state.operations.rights import LIST, READ, WRITE, Need, Rights, need_to_put, need_unless_upload, on_path
@@ -42,7 +43,7 @@ from dfs.net import messages as m
 from dfs.net.attributes import changed, with_xattr
 from dfs.net.directory_keys import USED, is_stored
 from dfs.net.parts import CONTENT_XATTRS, FileFailure, NewAttributes
-from dfs.paths import is_below, join, parent, shown, split
+from dfs.paths import PATH_DEPTH_MAX, is_below, join, parent, shown, split
 from dfs.rules.feature_level import LEVEL_USED_DIRECTORIES
 from dfs.rules.partial_names import is_saved_upload
 
@@ -58,13 +59,20 @@ def _needs_to_compose(request: m.ComposeFile) -> Sequence[Need]:
 
 
 def _pruned_after_compose(command: m.ComposeFile) -> Sequence[str]:
-    return _prunable(command.removed, command.root_depth)
+    return _with_prunable([command.removed], command.root_depth)[:-1]
 
 
-def _prunable(path: str, root_depth: int) -> list[str]:
-    """Return the directories that deleting `path` may prune: its ancestors below the root of its tree."""
-    names = path.split("/")
-    return ["/".join(names[:end]) for end in range(root_depth + 2, len(names))]
+def _with_prunable(deleted: Iterable[str], root_depth: int) -> list[str]:
+    """Return each path once, after the directories that deleting it may prune: those below the root of its tree."""
+    found: dict[str, None] = {}
+    for path in deleted:
+        new, ancestor = [path], path
+        for _ in range(min(path.count("/") - 1, PATH_DEPTH_MAX) - max(0, root_depth)):
+            if (ancestor := parent(ancestor)) in found:
+                break
+            new.append(ancestor)
+        found |= dict.fromkeys(reversed(new))
+    return list(found)
 
 
 @mutation(
@@ -205,8 +213,7 @@ def _needs_to_delete_many(request: m.DeleteMany) -> Sequence[Need]:
 
 
 def deleted_or_pruned(command: m.DeleteMany | m.ExpireObjects | m.DeleteVersions) -> Sequence[str]:
-    depth = command.root_depth
-    return list({path: None for entry in command.entries for path in (*_prunable(entry.path, depth), entry.path)})
+    return _with_prunable((entry.path for entry in command.entries), command.root_depth)
 
 
 def _deleted_root(command: m.DeleteMany) -> Sequence[str]:
@@ -222,6 +229,7 @@ def _deleted_root(command: m.DeleteMany) -> Sequence[str]:
     shares=(),
     new_chunks=None,
     versions={"entries": Effect.DELETE},
+    batch=Batch("entries", m.DELETE_ENTRIES_MAX),
     is_user_change=True,
 )
 def delete_many(parts: StateParts, command: m.DeleteMany) -> m.CommitManyReply:
@@ -303,6 +311,7 @@ def delete_key(
     shares=(),
     new_chunks=None,
     versions={"entries": Effect.DELETE},
+    batch=Batch("entries", m.DELETE_ENTRIES_MAX),
     is_user_change=True,
 )
 def expire_objects(parts: StateParts, command: m.ExpireObjects) -> m.CommitManyReply:

@@ -10,6 +10,7 @@ from typing import Final
 
 from dfs.errors import AlreadyExists, DfsError, InvalidArgument, LimitExceeded, NotADirectory
 from dfs.master.state import error_texts
+from dfs.master.state.budget import Budget, work_at
 from dfs.master.state.content import extents
 from dfs.master.state.handlers import content_commands
 from dfs.master.state.handlers.tree_commands import check_copied_links, copier_for, require_expected
@@ -69,7 +70,7 @@ def copy_step(parts: StateParts, command: m.CopyStep) -> m.TreeStepReply:
     def cost(path: str, file: File) -> int:
         return 1 + len(path) // _CHARACTERS_PER_ENTRY if command.preserve and is_linked(file) else _cost(file)
 
-    reply = _step(visible_after(source, command.after), command.after, copy, cost)
+    reply = _step(_fitting(parts, command.target, visible_after(source, command.after), cost), command.after, copy)
     return m.CopyStepReply(reply.file_count, reply.after, reply.has_more, tuple(linked)) if command.preserve else reply
 
 
@@ -79,7 +80,7 @@ def _copy_links(parts: StateParts, command: m.CopyStep, source: Directory, copie
     All names of a file are created together, so a step never links to an existing file, and need not trust the groups.
     """
     check_copied_links(command.source, sum(len(group) or 1 for group in command.links))
-    budget, done = STEP_MAX, 0
+    left, budget, done = STEP_MAX, Budget(parts.level), 0
     for group in command.links:
         files = files_named(source, group)
         try:
@@ -90,8 +91,9 @@ def _copy_links(parts: StateParts, command: m.CopyStep, source: Directory, copie
             if not done:
                 raise
             break
-        budget, done = budget - sum(map(_cost, files.values())), done + 1
-        if budget <= 0:
+        left, done = left - sum(map(_cost, files.values())), done + 1
+        budget.spend(sum(work_at(join(command.target, path)) for path in files))
+        if left <= 0 or budget.is_spent:
             break
     return m.TreeStepReply(done, "", done < len(command.links))
 
@@ -160,8 +162,9 @@ def set_replication_step(parts: StateParts, command: m.SetReplicationStep) -> m.
             content_commands.set_replication(parts, one)
 
     with parts.namespace.histories_opened():
+        entries = entries_after(root, command.after)
         return _step(
-            entries_after(root, command.after), command.after, change, lambda _, file: file.link_count * _cost(file)
+            _fitting(parts, command.path, entries, lambda _, it: it.link_count * _cost(it)), command.after, change
         )
 
 
@@ -177,18 +180,26 @@ def _cost(file: File) -> int:
     return 1 + extents.weight(file.extents) // _EXTENTS_PER_ENTRY
 
 
-def _step(
-    entries: Iterable[tuple[str, Node]], after: str, act: Callable[[str, Node], None], cost: Callable[[str, File], int]
-) -> m.TreeStepReply:
-    """Call `act` for the next entries of a tree. `cost` tells how many entries a file counts as."""
+def _fitting(
+    parts: StateParts, root: str, entries: Iterable[tuple[str, Node]], cost: Callable[[str, File], int]
+) -> tuple[list[tuple[str, Node]], bool]:
+    """Return the entries below `root` for one step, and whether more follow. `cost` counts a file in entries."""
     batch: list[tuple[str, Node]] = []
-    budget, has_more = STEP_MAX, False
+    left, budget = STEP_MAX, Budget(parts.level)
     for path, node in entries:
-        if budget <= 0:
-            has_more = True
-            break
+        if left <= 0 or budget.is_spent:
+            return batch, True
         batch.append((path, node))
-        budget -= cost(path, node) if isinstance(node, File) else 1
+        left -= cost(path, node) if isinstance(node, File) else 1
+        budget.spend(work_at(join(root, path)))
+    return batch, False
+
+
+def _step(
+    fitting: tuple[list[tuple[str, Node]], bool], after: str, act: Callable[[str, Node], None]
+) -> m.TreeStepReply:
+    """Call `act` for the entries that `_fitting` has returned."""
+    batch, has_more = fitting
     file_count = 0
     for number, (path, node) in enumerate(batch):
         try:

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from dfs import paths
 from dfs.errors import RESERVED_MAX, Conflict, DfsError, Fenced, InvalidArgument, LimitExceeded, Overloaded, TailOpen
+from dfs.master.state.budget import Budget, work_at
 from dfs.master.state.clients.delegates import Delegate
 from dfs.master.state.clients.rejections import TRASH_IDS_MAX
 from dfs.master.state.clients.working_sets import WorkingSet
@@ -83,9 +84,13 @@ def write_back(parts: StateParts, command: m.WriteBack, execute: Execute | None 
     for chunk in command.chunks:  # held until the end, because a later change may replace an earlier one
         parts.chunks.add(chunk.handle, chunk.length, chunk.crc, chunk.servers, command.replication, 1, chunk.content)
     sessions = command.sessions or [()] * len(contents)
+    budget = Budget(parts.level)
     for index, step in enumerate(map(_Step, command.changes, contents, sessions, strict=False), command.start):
         if index < delegate.count:
             continue
+        if budget.is_spent:  # the mount sends the rest again
+            break
+        budget.spend(sum(work_at(path, live_node(parts, path)) for path in step.change.paths))
         try:
             if not _apply_or_reject(parts, delegate, working, command.call, step, execute):
                 _record_rejection(parts, delegate, command.call, step, execute)

@@ -1,7 +1,7 @@
 """The decorators that declare an operation on its handler, and the tables that they fill.
 
 An operation is a type of request to a master, or of command in the Raft log. Code that treats operations differently
-reads their declarations here, and keeps no list of message types. Only `since` has a default.
+reads their declarations here, and keeps no list of message types. Only `since` and `batch` have defaults.
 
 Most properties of a command affect how its log entries replay. Once released, they can change only with a new feature
 level.
@@ -30,6 +30,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from dfs.master.state.levels import LEVEL_FIRST
+from dfs.master.state.operations.batches import Batch
 from dfs.master.state.operations.lookups import Lookup
 from dfs.master.state.operations.rights import NODE_ONLY, Rights
 from dfs.master.state.operations.version_effects import Effects, EffectsOf
@@ -99,6 +100,7 @@ class Command(Operation):
     new_chunks: ChunkSelector | None
     versions: Versions
     is_user_change: bool
+    batch: Batch | str = ""
 
     def needs_seal(self, command: m.Message) -> bool:
         return self.seals if isinstance(self.seals, bool) else self.seals(command)
@@ -138,6 +140,7 @@ def mutation[HandlerT: Handler](
     shares: Sequence[Selector],
     new_chunks: str | None,
     versions: Versions,
+    batch: Batch | str = "",
     is_user_change: bool,
 ) -> Callable[[HandlerT], HandlerT]:
     """Declare the handler of a client's request that changes the replicated state.
@@ -153,6 +156,8 @@ def mutation[HandlerT: Handler](
     - `new_chunks`: the field with the `NewChunk` records that it commits, or None. The leader checks an access key's
       receipts for them, assigns handles to the inline ones, and watches their replicas after an election.
     - `versions`: what it does to the content of which names. The file versions that are kept follow from this.
+    - `batch`: required if the request has a list. A `Batch` ends where the work budget is spent
+      (dfs.master.state.budget). For any other list, a text says what bounds its work.
     - `is_user_change`: whether the command is audited, and counts as a change when a recovery compares copies of the
       state. It is false for what idle clients send.
     """
@@ -170,6 +175,7 @@ def mutation[HandlerT: Handler](
             shares=shares,
             new_chunks=new_chunks,
             versions=versions,
+            batch=batch,
             is_user_change=is_user_change,
         )
         _declare(kind, command)

@@ -51,6 +51,8 @@ from dfs.rules.upload_names import UPLOADS
 FIRST_ID = 2  # the first inode or revision number to be allocated; the root has inode 1
 _NAMES_EXAMINED = 8  # by `unlinked_name`, whose cost must not grow with the number of hard links
 
+type _Chains = dict[str, list[Directory]]  # the directories from the root down to each of some paths
+
 
 @dataclass(slots=True)
 class ResolvedPath:
@@ -71,6 +73,11 @@ class ResolvedPath:
     @property
     def is_root(self) -> bool:
         return not self.chain
+
+    def parent(self) -> ResolvedPath:
+        """Return the existing parent directory of a live path other than the root."""
+        path = self.path.rpartition("/")[0]
+        return ResolvedPath(path or ROOT, self.chain[:-1], (), path.rpartition("/")[2], self.chain[-1])
 
 
 def walk(node: Node) -> Iterator[Node]:
@@ -128,6 +135,7 @@ class Namespace:
         self.moves: list[tuple[str, Attributes | None]] = []
         self._are_histories_open = False
         self._are_owners_inherited = False
+        self._chains: _Chains | None = None  # see `remembering_directories`
         # Called with the path of each linked subtree that brings directories, its root, and the ancestors created.
         self.on_directories: Callable[[str, Node, int], None] | None = None
         self.has_hard_links = False  # until one exists, batches skip looking for them
@@ -157,7 +165,7 @@ class Namespace:
         """
         if SNAPSHOTS_MARK in path or HISTORY_MARK in path:
             self.check_changeable(path)
-        resolved = self._walk(path, self._split(path), parents, self.sharing.unshare)
+        resolved = self._walk(path, self._split(path), parents, self.sharing.unshare, self._chains)
         if resolved.node is None:
             if self.index is not None and not path.isascii():
                 for name in (*resolved.missing, resolved.name):
@@ -191,7 +199,8 @@ class Namespace:
             if check is not None:
                 for other in others:
                     check(other)
-            resolved.aliases = [self._walk(other, components(other), False, unshare) for other in others]
+            chains: _Chains = {}
+            resolved.aliases = [self._walk(other, components(other), False, unshare, chains) for other in others]
         return resolved
 
     def look(self, path: str, *, parents: bool = False, with_aliases: bool = False) -> ResolvedPath:
@@ -245,20 +254,36 @@ class Namespace:
         finally:
             self._are_histories_open = False
 
+    @contextmanager
+    def remembering_directories(self) -> Iterator[None]:
+        """Enclose changes that neither move, remove nor share a directory, so that `locate` resolves each only once."""
+        self._chains = {}
+        try:
+            yield
+        finally:
+            self._chains = None
+
     def _split(self, path: str) -> Sequence[str]:
         if self.index is None:
             return split(path, has_escapes=False)
         return components(path) if path.startswith(INODE_MARK) else split(path)
 
     def _walk(
-        self, path: str, names: Sequence[str], parents: bool, unshare: Callable[[Directory], None] | None
+        self,
+        path: str,
+        names: Sequence[str],
+        parents: bool,
+        unshare: Callable[[Directory], None] | None,
+        chains: _Chains | None = None,
     ) -> ResolvedPath:
         if not names:
             return ResolvedPath(path, [], (), "", self.root)
         adopt = self.adopt if unshare is not None else None
         chain: list[Directory] = []
         node: Node | None = self.root
-        for depth, name in enumerate(names):
+        if chains and (known := chains.get(path.rpartition("/")[0])) is not None:
+            *chain, node = known
+        for depth, name in enumerate(names[len(chain) :], len(chain)):
             if node is None:
                 if parents:
                     return ResolvedPath(path, chain, tuple(names[depth - 1 : -1]), names[-1], None)
@@ -279,6 +304,8 @@ class Namespace:
             chain.append(directory)
             if adopt is not None and node is not None:
                 adopt(directory, name, node)
+        if chains is not None and adopt is None and len(chain) > 1:
+            chains[path.rpartition("/")[0]] = chain.copy()
         return ResolvedPath(path, chain, (), names[-1], node)
 
     def _detached(self, name: str) -> tuple[Directory, Trashed | Unlinked]:
@@ -331,13 +358,17 @@ class Namespace:
             yield ROOT
             return
         assert self.index is not None, "inodes are not indexed before feature level 3"
+        prefixes: dict[int, str] = {}  # by directory; "" if it is in an expired tree
         for parent, name in self.index.entries(inode):
-            top, names = parent, [name]
-            while top > ROOT_INODE and (above := self.index.first(top)):
-                top = above[0]
-                names.append(above[1])
-            if top in (ROOT_INODE, DETACHED):
-                yield (ROOT if top == ROOT_INODE else INODE_MARK) + "/".join(reversed(names))
+            if parent not in prefixes:
+                top, names = parent, [""]
+                while top > ROOT_INODE and (above := self.index.first(top)):
+                    top = above[0]
+                    names.append(above[1])
+                start = ROOT if top == ROOT_INODE else INODE_MARK
+                prefixes[parent] = start + "/".join(reversed(names)) if top in (ROOT_INODE, DETACHED) else ""
+            if prefixes[parent]:
+                yield prefixes[parent] + name
 
     def unlinked_name(self, inode: int) -> str | None:
         """Return the internal path of a deleted file that must be kept while it is open.
@@ -390,6 +421,8 @@ class Namespace:
         resolved.missing = ()
         node.inode = node.inode or self.allocate_id()
         self._link(resolved, resolved.name, node, now_us)
+        if resolved.chain[-1].extend_bounds(resolved.name, node):
+            self.propagate_bounds(resolved)
         resolved.node = node
         if missing_count and self._records_moves(resolved):
             self.moves += [(resolved.path.rsplit("/", count)[0], None) for count in range(missing_count, 0, -1)]
@@ -406,8 +439,6 @@ class Namespace:
         chain[-1].entries.add(name, node)
         chain[-1].entries_changed(now_us)
         account(chain, node, 1)
-        if chain[-1].extend_bounds(name, node):
-            self.propagate_bounds(resolved)
         if self.index is not None:
             self.index.add(node.inode, chain[-1].inode, name)
             self.changes.append((chain[-1].inode, name, node.inode))
@@ -557,9 +588,11 @@ class Namespace:
             node.link_count = 1 + len(resolved.aliases)
             for alias in resolved.aliases:
                 assert isinstance(alias.node, File), "an indexed path does not exist"
-                account(alias.chain, alias.node, -1)
+                is_resized = (alias.node.size, alias.node.replication) != (node.size, node.replication)
+                if is_resized:
+                    account(alias.chain, alias.node, -1)
+                    account(alias.chain, node, 1)
                 self.sharing.assign(alias.node, node)
-                account(alias.chain, alias.node, 1)
 
     def set_content(self, resolved: ResolvedPath, content: File) -> File:
         """Replace a file's extents, attributes and times with those of `content`, keeping its inode.

@@ -439,17 +439,18 @@ def name_size(name: str) -> int:
     return len(name) if name.isascii() else len(name.encode("utf-8", "surrogatepass"))
 
 
-def account(chain: Iterable[Directory], node: Node, sign: int) -> None:
+def account(chain: Sequence[Directory], node: Node, sign: int) -> None:
     """Add (`sign` 1) or subtract (`sign` -1) the usage of `node` in the totals of its ancestors, `chain`."""
     if isinstance(node, File):
-        file_count, directory_count, size = sign, 0, sign * node.size
+        file_count, size = sign, sign * node.size
         stored_size = size * node.attributes.replication
     else:
         file_count, directory_count = sign * node.file_count, sign * (node.directory_count + 1)
         size, stored_size = sign * node.size, sign * node.stored_size
-    for directory in chain:
+        for directory in chain:
+            directory.directory_count += directory_count
+    for directory in chain if file_count or size else ():
         directory.file_count += file_count
-        directory.directory_count += directory_count
         directory.size += size
         directory.stored_size += stored_size
 

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from typing import Final, Protocol
 
 from dfs.errors import RESTORING, Overloaded
+from dfs.master.state.budget import Budget, work_at
 from dfs.master.state.content import extents
 from dfs.master.state.levels import LEVEL_BUCKET_SETTINGS
 from dfs.master.state.tree.detached import is_detached
@@ -84,6 +85,11 @@ class RestoreStep:
     ) -> None:
         self._namespace, self._restore, self._root, self._now_us = namespace, restore, root, now_us
         self._budget, self._level, self._versions = STEP_MAX, level, versions
+        self._work = Budget(level)
+
+    @property
+    def _is_spent(self) -> bool:
+        return self._budget <= 0 or self._work.is_spent
 
     def begin(self, resolved: ResolvedPath) -> None:
         """Restore the top file or directory of the subtree, without its descendants."""
@@ -91,7 +97,7 @@ class RestoreStep:
 
     def run(self) -> bool:
         """Continue until the step's budget is used; return whether the restore is complete."""
-        while self._restore.stack and self._budget > 0:
+        while self._restore.stack and not self._is_spent:
             self._continue(self._restore.stack[-1])
         return not self._restore.stack
 
@@ -104,6 +110,7 @@ class RestoreStep:
         assert isinstance(live, Directory), "a restored directory has disappeared"
         assert isinstance(source, Directory), "a snapshot has changed"
         self._budget -= _RESTORE_COST
+        self._work.spend(work_at(path))
         if has_history(live) and not has_history(source) and not self._versions.keeps_history(path):
             # First, because it would keep the history of a subdirectory from being restored.
             self._restore_entry(self._namespace.locate_known(join(path, HISTORY)), None, "")
@@ -116,7 +123,7 @@ class RestoreStep:
             top = self._restore.stack[-1]
             if top is frame or not top.is_displaced:
                 frame.after = name
-            if top is not frame or self._budget <= 0:
+            if top is not frame or self._is_spent:
                 return
         if has_more:
             return
@@ -134,6 +141,7 @@ class RestoreStep:
     def _restore_entry(self, resolved: ResolvedPath, wanted: Node | None, relative: str) -> None:
         present = resolved.node
         self._budget -= _RESTORE_COST * (1 + len(resolved.aliases))
+        self._work.spend(work_at(resolved.path, wanted) + sum(work_at(it.path) for it in resolved.aliases))
         if (
             isinstance(wanted, Directory)
             and isinstance(present, Directory)
