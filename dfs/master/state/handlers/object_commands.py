@@ -254,15 +254,16 @@ def delete_each(
     for entry in command.entries:
         require_root(parts, entry.path, command.root_depth)
     pruner, failures, link_count = Pruner(parts, command.root_depth), [], 0
-    for index in range(len(command.entries)):
-        try:
-            if link_count >= LINKED_NAMES_MAX:
-                raise errors.Overloaded("the earlier files of this request had too many hard links; try again")
-            link_count += delete(index, pruner)
-        except errors.NotADirectory as error:
-            failures.append(FileFailure(index, errors.NotFound.code, error.message[:FAILURE_TEXT_MAX]))
-        except errors.DfsError as error:
-            failures.append(FileFailure(index, error.code, error.message[:FAILURE_TEXT_MAX]))
+    with parts.namespace.remembering_directories():
+        for index in range(len(command.entries)):
+            try:
+                if link_count >= LINKED_NAMES_MAX:
+                    raise errors.Overloaded("the earlier files of this request had too many hard links; try again")
+                link_count += delete(index, pruner)
+            except errors.NotADirectory as error:
+                failures.append(FileFailure(index, errors.NotFound.code, error.message[:FAILURE_TEXT_MAX]))
+            except errors.DfsError as error:
+                failures.append(FileFailure(index, error.code, error.message[:FAILURE_TEXT_MAX]))
     return tuple(failures)
 
 

@@ -184,7 +184,7 @@ class Namespace:
 
     def force(self, path: str, *, parents: bool = False, with_aliases: bool = True) -> ResolvedPath:
         """Resolve a valid path for writing. Unlike `locate` this never fails, however much copy-on-write it takes."""
-        resolved = self._walk(path, components(path), parents, self.sharing.unshare_now)
+        resolved = self._walk(path, components(path), parents, self.sharing.unshare_now, self._chains)
         return self._add_aliases(resolved, self.sharing.unshare_now) if with_aliases else resolved
 
     def _add_aliases(
@@ -256,7 +256,7 @@ class Namespace:
 
     @contextmanager
     def remembering_directories(self) -> Iterator[None]:
-        """Enclose changes that neither move, remove nor share a directory, so that `locate` resolves each only once."""
+        """Enclose changes that share no directory with a snapshot, so that they resolve each directory only once."""
         self._chains = {}
         try:
             yield
@@ -460,6 +460,8 @@ class Namespace:
         resolved.node = None
         if isinstance(node, Directory):
             self.trash.directories.refresh(node)
+            if self._chains:
+                self._chains.clear()
         if not node.attributes.is_regular and self._records_moves(resolved):
             self.moves.append((resolved.path, node.attributes))
         if self.index is not None:
@@ -524,8 +526,8 @@ class Namespace:
 
     def _directories_along(self, former_path: str, node: Node) -> list[Directory]:
         """Return the directories from the root down to and including a deleted node, as far as they exist."""
-        found = [self.root]
-        for name in components(former_path)[:-1]:
+        found = [*(self._chains or {}).get(former_path.rpartition("/")[0], [self.root])]
+        for name in components(former_path)[len(found) - 1 : -1]:
             if not isinstance(child := found[-1].entries.get(name), Directory):
                 return found
             found.append(child)
