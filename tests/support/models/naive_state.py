@@ -13,6 +13,7 @@ from dfs.master.state.levels import LEVEL_FIRST
 from dfs.net import messages as m
 from dfs.net import parts
 from dfs.paths import ROOT, ancestry, is_below, join, parent, split
+from dfs.rules.feature_level import LEVEL_WORK_BUDGET
 from dfs.rules.ids import ChunkHandle, ServerId
 from tests.support.models.naive_attributes import (
     DIRECTORY,
@@ -293,7 +294,9 @@ class NaiveState(AttributeModel):
 
     # --- content
 
-    def _content(self, chunks: tuple[parts.NewChunk, ...], extents: tuple[parts.NewExtent, ...]) -> Extents:
+    def _content(
+        self, chunks: tuple[parts.NewChunk, ...], extents: tuple[parts.NewExtent, ...], *, allows_unused: bool = False
+    ) -> Extents:
         if len(chunks) > m.COMMIT_CHUNKS_MAX or len(extents) > m.COMMIT_CHUNKS_MAX:
             raise errors.LimitExceeded("count")
         for chunk in chunks:
@@ -317,7 +320,7 @@ class NaiveState(AttributeModel):
                 raise errors.InvalidArgument("extent")
             if extent.offset + extent.length > chunks[extent.chunk].length:
                 raise errors.InvalidArgument("extent")
-        if {extent.chunk for extent in extents} - {-1} != set(range(len(chunks))):
+        if {extent.chunk for extent in extents} - {-1} != set(range(len(chunks))) and not allows_unused:
             raise errors.InvalidArgument("unused")
         handles = [*(chunk.handle for chunk in chunks), HOLE]
         return [(handles[extent.chunk], extent.offset, extent.length) for extent in extents]
@@ -358,7 +361,8 @@ class NaiveState(AttributeModel):
         if len(command.files) > m.PACKED_FILES_MAX:
             raise errors.LimitExceeded("files")
         replication = self._goal(command.replication or self.replication)
-        extents = self._content(command.chunks, tuple(extent for file in command.files for extent in file.extents))
+        used = tuple(extent for file in command.files for extent in file.extents)
+        extents = self._content(command.chunks, used, allows_unused=self.level >= LEVEL_WORK_BUDGET)
         self._learn(command.chunks)
         self.failures = []
         done: set[str] = set()  # paths that this call has committed, so that their versions have changed

@@ -1,0 +1,94 @@
+"""Batches and steps end where their work budget is spent, and unrelated state adds no work."""
+
+import pytest
+
+from dfs.client.calls.batches import in_batches, outcomes_of
+from dfs.errors import Overloaded
+from dfs.master.state import budget
+from dfs.master.state.handlers import atomic_commits
+from dfs.net import messages as m
+from dfs.net.parts import PackedFile
+from dfs.rules.feature_level import LEVEL, LEVEL_PREVIOUS
+from tests.support.in_process.single_master import Master
+
+pytestmark = pytest.mark.long
+
+PATHS = [f"/b/{number}/d/f" for number in range(5)]
+
+
+@pytest.fixture
+def small_budget(monkeypatch):
+    monkeypatch.setattr(budget, "WORK_MAX", 30)
+
+
+def commit(master, paths, kind=m.CommitMany):
+    return master.send(kind, (), tuple(PackedFile(path, ()) for path in paths), 1, True, True)
+
+
+def unfinished(reply):
+    assert {it.code for it in reply.failures} <= {Overloaded.code}
+    return [it.index for it in reply.failures]
+
+
+@pytest.mark.usefixtures("small_budget")
+@pytest.mark.parametrize(("level", "left"), [(LEVEL, [2, 3, 4]), (LEVEL_PREVIOUS, [])])
+def test_commit_reports_what_it_left_from_the_new_level_on(level, left):
+    master = Master(level, reloads=True)
+    assert unfinished(commit(master, PATHS)) == left
+    assert master.stat("/b").file_count == len(PATHS) - len(left)
+
+
+@pytest.mark.usefixtures("small_budget")
+def test_chunk_of_files_that_were_left_becomes_garbage():
+    master = Master()
+    chunks, extents = master.content(10)
+    files = (*(PackedFile(path, ()) for path in PATHS), PackedFile("/last", extents))
+    assert unfinished(master.do(m.CommitMany, chunks, files, 1, True, True)) == [2, 3, 4, 5]
+    assert master.state.parts.chunks.is_garbage(chunks[0].handle)
+
+
+@pytest.mark.usefixtures("small_budget")
+def test_client_continues_a_batch_of_deletes():
+    master, sent = Master(reloads=True), []
+    assert not commit(master, PATHS, m.CommitTogether).failures
+
+    def send(batch):
+        sent.append(len(batch))
+        return outcomes_of(master.do(m.DeleteMany, batch, 1), len(batch))
+
+    assert in_batches([m.DeletedEntry(path) for path in PATHS], send) == [""] * 5
+    assert sent == [5, 3, 1]
+    assert master.stat("/b").file_count == 0
+
+
+def test_client_gives_up_a_batch_that_makes_no_progress():
+    busy = Overloaded("busy")
+    assert in_batches([m.DeletedEntry(path) for path in PATHS], lambda batch: [busy] * len(batch)) == [busy] * 5
+
+
+def test_full_ordinary_batch_of_an_older_client_is_finished():
+    master = Master()
+    master.do(m.MakeDirectory, "/b")
+    master.do(m.SetVersioning, "/b", m.VersioningSettings(m.VersioningState.ENABLED))
+    paths = [f"/b/{'d/' * 12}{number // 4}/{number}" for number in range(m.PACKED_FILES_MAX)]
+    assert not commit(master, paths).failures
+
+
+def test_transaction_that_creates_too_many_directories_changes_nothing(monkeypatch):
+    monkeypatch.setattr(atomic_commits, "SUBTREE_MAX", 10)
+    master = Master()
+    assert commit(master, PATHS, m.CommitTogether).code == "limit_exceeded"
+    assert master.stat("/").directory_count == 0
+
+
+@pytest.mark.usefixtures("small_budget")
+@pytest.mark.parametrize(("level", "is_stepped"), [(LEVEL, True), (LEVEL_PREVIOUS, False)])
+def test_restore_takes_steps_by_work(level, is_stepped):
+    master = Master(level, reloads=True)
+    commit(master, PATHS, m.CommitTogether)
+    master.do(m.CreateSnapshot, "/b", "s")
+    for path in PATHS:
+        master.do(m.Delete, path)
+    master.do(m.RestoreSnapshot, "/b", "s")
+    assert (master.state.parts.restore is not None) == is_stepped
+    assert master.stat("/b").file_count == len(PATHS)
