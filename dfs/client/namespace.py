@@ -23,8 +23,9 @@ from dfs.errors import (
     NotFound,
 )
 from dfs.net import messages as m
-from dfs.net.parts import FileStatus, Kind, NewAttributes, TrashEntry
+from dfs.net.parts import FileFailure, FileStatus, Kind, NewAttributes, TrashEntry
 from dfs.paths import AnyPath
+from dfs.rules.feature_level import LEVEL_UNDELETE_BATCHES
 lazy from dfs.client.calls.undelete import undelete
 lazy from dfs.client.calls.versions import Version, find_versions
 lazy from dfs.client.watch.polling import Watcher
@@ -267,7 +268,8 @@ class NamespaceCalls(LockCalls, TreeCalls):
         `below` is true by default if there is an `on_entry`. With `trash_id`, `path` may lie inside that entry.
         """
         path = paths.normalise(path)
-        return undelete(path, trash_id, self._undelete_entry, self._trash_since, self.stat, on_entry, below=below)
+        one, many = self._undelete_entry, self._undelete_entries
+        return undelete(path, trash_id, one, self._trash_since, self.stat, on_entry, below=below, restore_many=many)
 
     def _trash_since(self, path: str) -> Iterable[TrashEntry]:
         """Return the trash from the newest entry of `path` on, or nothing if that entry is a file."""
@@ -278,6 +280,12 @@ class NamespaceCalls(LockCalls, TreeCalls):
 
     def _undelete_entry(self, path: str, trash_id: int) -> FileStatus:
         return self._change(lambda call: m.Undelete(call, path, trash_id), m.StatReply).status
+
+    def _undelete_entries(self, entries: Iterable[TrashEntry]) -> tuple[FileFailure, ...] | None:
+        if not self._core.has_feature_level(LEVEL_UNDELETE_BATCHES):
+            return None
+        batch = tuple(m.UndeletedEntry(entry.path, entry.trash_id) for entry in entries)
+        return self._change(lambda call: m.UndeleteMany(call, batch), m.CommitManyReply).failures
 
     def list_trash(self) -> Iterator[TrashEntry]:
         """Yield the trash entries, oldest first."""

@@ -1,8 +1,8 @@
 """Client requests to masters: the namespace, file content, batched small files, quotas, snapshots and uploads.
 
 A `Mutation` is appended to the Raft log; other requests do not modify files. A snapshot is read with the ordinary
-requests, by paths below `DIRECTORY/.snapshot/NAME`. Every path except those of LocateFiles and Undelete may be an inode
-path (`dfs.paths.at_inode`).
+requests, by paths below `DIRECTORY/.snapshot/NAME`. Every path except those of LocateFiles and of undeletes may be an
+inode path (`dfs.paths.at_inode`).
 
 Sizes and offsets are in bytes. Timestamps count from the Unix epoch.
 """
@@ -456,6 +456,27 @@ class Undelete(Mutation, frozen=True, array_like=True):
 
     path: str
     trash_id: int = 0
+
+
+UNDELETE_ENTRIES_MAX: Final = 1000
+
+
+class UndeletedEntry(p.Part, frozen=True, array_like=True, gc=False):
+    """A trash entry, and the path from which it was deleted."""
+
+    path: str
+    trash_id: int
+
+
+@message(0x0268)
+class UndeleteMany(Mutation, frozen=True, array_like=True):
+    """Restore trash entries in order, without following symbolic links. Reply: CommitManyReply.
+
+    An entry whose name is in use fails independently. After any other failure, or once the work budget is spent, the
+    remaining entries fail with `Overloaded`. Needs feature level 8.
+    """
+
+    entries: tuple[UndeletedEntry, ...]
 
 
 @message(0x020C)

@@ -1,12 +1,17 @@
 """Undelete of a directory restores the entries that were deleted below it, in the real client and in the fake."""
 
 import io
+from collections import Counter
 
 import pytest
 
 from dfs.client.calls.undelete import undelete
+from dfs.client.namespace import core_of
 from dfs.errors import AccessDenied, AlreadyExists, NotFound, QuotaExceeded
+from dfs.master.state import budget
+from dfs.net import messages as m
 from dfs.net.parts import Kind, TrashEntry
+from dfs.rules.feature_level import LEVEL, LEVEL_PREVIOUS
 from dfs.testing.memory_client import MemoryClient
 from tests.support.in_process.cluster import MemoryCluster
 
@@ -40,6 +45,34 @@ def test_the_newest_version_of_each_missing_path_is_restored(client):
     assert [entry.path for entry in client.list_trash()] == ["/d/a/f", "/d/g", "/dd/f"]
     with pytest.raises(AlreadyExists):
         client.undelete("/d")
+
+
+@pytest.mark.parametrize(("level", "batches", "singles"), [(LEVEL, range(2, 6), 1), (LEVEL_PREVIOUS, [0], 13)])
+def test_entries_are_restored_in_batches_with_their_versions(tmp_path, monkeypatch, level, batches, singles):
+    with MemoryCluster(tmp_path, chunk_servers=1, replication=1, level=level) as cluster, cluster.client() as client:
+        client.make_directory("/d")
+        client.versioning.set("/d", m.VersioningState.ENABLED)
+        for number in range(12):
+            put_and_delete(client, f"/d/{number}")
+        client.put(b"live", "/d/5")
+        monkeypatch.setattr(budget, "WORK_MAX", 16 * budget.ENTRY_WORK)
+        sent, restored, change = Counter(), [], client._change
+        monkeypatch.setattr(client, "_change", lambda build, reply: sent.update([reply]) or change(build, reply))
+        client.undelete("/d", on_entry=restored.append, below=False)
+        assert sizes(client) == {f"/d/{number}": 4 if number == 5 else 1 for number in range(12)}
+        assert len(restored) == 11
+        assert (sent[m.CommitManyReply] in batches, sent[m.StatReply]) == (True, singles)
+        assert len(core_of(client).ask(m.ListVersions("/d", 1), m.ListVersionsReply).entries) == 3 * 12
+
+
+def test_a_batch_leaves_an_entry_below_a_symbolic_link_to_a_single_request(tmp_path):
+    with MemoryCluster(tmp_path, chunk_servers=1, replication=1) as cluster, cluster.client() as client:
+        for path in "/d/a", "/d/sub/f", "/d/b":
+            put_and_delete(client, path)
+        client.rename("/d/sub", "/elsewhere")
+        client.symlink("/elsewhere", "/d/sub")
+        client.undelete("/d")
+        assert sizes(client) == {"/d/a": 1, "/d/b": 1, "/d/sub": len("/elsewhere"), "/elsewhere/f": 1}
 
 
 def delete_whole_and_then_by_file(client):

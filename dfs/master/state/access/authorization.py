@@ -108,6 +108,9 @@ def authorize[MessageT: m.Message](parts: StateParts, key: m.KeyRecord, request:
         found = followed(parts, request, key)
         if isinstance(request, m.Undelete):
             _check_undelete(parts, subtree, key, request)
+        elif isinstance(request, m.UndeleteMany):
+            for entry in request.entries:
+                _check_undelete(parts, subtree, key, m.Undelete(request.call, entry.path, entry.trash_id))
     except OutsideRoot as error:
         raise _outside(key, next(need for need in needs if need.path == error.path)) from None
     pairs = list(zip(needs, needs if found is request else declared.needs(found), strict=True))

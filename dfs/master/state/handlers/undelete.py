@@ -1,4 +1,4 @@
-"""The handler for `Undelete`. It validates first and then modifies the state, and it never replaces a file."""
+"""The handlers that undelete. They validate each entry first and then modify the state, and never replace a file."""
 
 import stat
 from itertools import chain, repeat
@@ -6,13 +6,15 @@ from typing import Final, NamedTuple
 
 from dfs import errors
 from dfs.master.state import error_texts
+from dfs.master.state.budget import Budget, work_at
+from dfs.master.state.handlers.content_commands import FAILURE_TEXT_MAX
 from dfs.master.state.handlers.tree_commands import mark_moved, stat_reply
 from dfs.master.state.implicit_directories import mark_implicit
 from dfs.master.state.levels import LEVEL_EMPTIED_DIRECTORIES, LEVEL_EXPIRY, LEVEL_INODES
 from dfs.master.state.operations.declarations import Change, mutation
 from dfs.master.state.operations.lookups import LITERAL
-from dfs.master.state.operations.rights import WRITE, on_path
-from dfs.master.state.operations.version_effects import Effects
+from dfs.master.state.operations.rights import WRITE, Need, Rights, on_path
+from dfs.master.state.operations.version_effects import Effects, by_handler, keeping_versions
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries import symlinks
 from dfs.master.state.tree.detached import components, is_detached, trash_path
@@ -24,13 +26,14 @@ from dfs.master.state.tree.trash import Trashed
 from dfs.master.state.versions.rule import Effect
 from dfs.net import messages as m
 from dfs.net.attributes import DIRECTORY, Attributes, changed, with_bucket_settings, with_xattr
-from dfs.net.parts import NewAttributes
+from dfs.net.parts import FileFailure, NewAttributes
 from dfs.net.stamps import PAST_XATTR
 from dfs.paths import shown
 from dfs.rules import acl
-from dfs.rules.feature_level import LEVEL_TRASHED_DIRECTORIES
+from dfs.rules.feature_level import LEVEL_TRASHED_DIRECTORIES, LEVEL_UNDELETE_BATCHES
 
 MERGED_MAX: Final = 10_000  # entries of a stand-in that one command examines; moving them takes about 0.2 s
+_CHANGES_PER_ENTRY: Final = 4  # an undelete with its version takes as long as this many changes of `work_at`
 _SEARCHABLE: Final = stat.S_IXGRP | stat.S_IXOTH
 
 
@@ -86,6 +89,45 @@ def undelete(parts: StateParts, command: m.Undelete) -> m.StatReply:
         mark_moved(parts, node)
         parts.namespace.changed(resolved)
     return stat_reply(resolved)
+
+
+@mutation(
+    m.UndeleteMany,
+    since=LEVEL_UNDELETE_BATCHES,
+    paths={"entries": LITERAL},
+    rights=Rights(lambda it: [Need(WRITE, entry.path, is_entry=True) for entry in it.entries] or [Need(WRITE)]),
+    seals=False,
+    changes={"entries": Change.UNKNOWN},
+    shares=(),
+    new_chunks=None,
+    versions=by_handler,
+    is_user_change=True,
+)
+def undelete_many(parts: StateParts, command: m.UndeleteMany) -> m.CommitManyReply:
+    if (count := len(command.entries)) > m.UNDELETE_ENTRIES_MAX:
+        raise errors.LimitExceeded(f"request has {count} entries, the limit is {m.UNDELETE_ENTRIES_MAX}")
+    budget, failures, tried_count, is_last = Budget(), [], 0, False
+    while tried_count < count and not (is_last or budget.is_spent):
+        entry = command.entries[tried_count]
+        node, stand_in = getattr(parts.trash.get(entry.trash_id), "node", None), parts.keeper.node(entry.path)
+        budget.spend(_CHANGES_PER_ENTRY * work_at(entry.path, node))
+        is_last = any(isinstance(it, Directory) and len(it.entries) for it in (node, stand_in))  # a sweep or a merge
+        try:
+            _undelete_literally(parts, m.Undelete(command.call, entry.path, entry.trash_id))
+        except errors.DfsError as error:
+            failures.append(FileFailure(tried_count, error.code, error.message[:FAILURE_TEXT_MAX]))
+            is_last |= not isinstance(error, errors.AlreadyExists)
+        tried_count += 1
+    failures += [FileFailure(index, errors.Overloaded.code, "not tried") for index in range(tried_count, count)]
+    return m.CommitManyReply(tuple(failures))
+
+
+def _undelete_literally(parts: StateParts, command: m.Undelete) -> None:
+    """A batch is authorized beforehand, so its entries must not follow a link that an earlier one has restored."""
+    if not command.trash_id or symlinks.follow(parts, command.path, is_followed=False) != command.path:
+        raise errors.InvalidArgument(f"{shown(command.path)} lacks a trash ID, or is below a symbolic link")
+    with keeping_versions(parts, {command.path: Effect.PUT}):
+        undelete(parts, command)
 
 
 def _select(parts: StateParts, command: m.Undelete) -> tuple[int, Trashed, str]:

@@ -32,7 +32,15 @@ CHUNKS = content()[0]
 PATH_FIELDS = {"path", "paths", "source", "sources", "target", "files", "entries", "ranges", "removed", "old", "new"}
 # These follow no links.
 LITERAL = (m.LocateFiles, m.ListObjects, m.PutDirectory, m.ComposeFile, m.DeleteMany, m.ExpireObjects, m.CheckPut)
-LITERAL += (m.ListVersions, m.DeleteVersions, m.ChangeVersion, m.ListPast, m.ForgetPast, m.KeepDirectory)
+LITERAL += (
+    m.ListVersions,
+    m.DeleteVersions,
+    m.ChangeVersion,
+    m.ListPast,
+    m.ForgetPast,
+    m.KeepDirectory,
+    m.UndeleteMany,
+)
 
 
 def cases(user: User, d: str, inode: int) -> list[tuple[str, m.Message]]:
@@ -147,6 +155,7 @@ def cases(user: User, d: str, inode: int) -> list[tuple[str, m.Message]]:
         ("w", ask(m.Rename, g, f"{d}/renamed")),
         ("w", ask(m.Delete, f)),
         ("w", ask(m.Undelete, f)),
+        ("w", ask(m.UndeleteMany, (m.UndeletedEntry(f, 0),))),
         ("w", ask(m.RemoveDirectory, f"{d}/directory")),
         ("rlw", ask(m.SetVersioning, d, m.VersioningState.ENABLED)),
         ("rlwg", ask(m.SetVersioning, d, enables_locks=True)),  # it has files

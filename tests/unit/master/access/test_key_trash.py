@@ -167,3 +167,17 @@ def test_feature_level_3_keeps_all_entries_and_replays_a_refusal(world: World, t
     state.apply(1, admin.build(m.Touch, "/data/f"))
     refused = AsKey(team.caller.key_id, 1, 0, encode_command(0, team.build(m.Delete, "/data/f")), is_trash_full=True)
     assert state.apply(1, refused).code == "limit_exceeded"
+
+
+def test_a_batch_of_undeletes_stays_in_the_directory_of_its_key(world: World) -> None:
+    user = world.key("team")
+    world.admin.put("/outside/secret")
+    secret = m.UndeletedEntry("/data/x", world.admin.do(m.Delete, "/outside/secret").trash_id)
+    assert user.code(m.UndeleteMany, (secret,)) == "not_found"
+    user.put("/data/d/f")
+    file = m.UndeletedEntry("/data/d/f", user.do(m.Delete, "/data/d/f").trash_id)
+    world.admin.do(m.Rename, "/data/d", "/data/e")
+    world.admin.symlink("/outside", "/data/d")
+    link = m.UndeletedEntry("/data/d", user.do(m.Delete, "/data/d").trash_id)
+    assert [it.index for it in user.do(m.UndeleteMany, (link, file)).failures] == [1]
+    assert not len(world.state.parts.find("/outside").entries)
