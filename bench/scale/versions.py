@@ -1,7 +1,7 @@
 """Measure what file versions cost: the rate of small PUTs, requests for a key with many versions, and master memory.
 
 One client uses the S3 gateway of a local cluster with three masters. The cases of each comparison alternate.
-With --sweeps, measure instead how changes of a large versioned directory delay the requests for other directories.
+With --sweeps, measure instead how changes of a large versioned directory delay other requests.
 
 Results for objects of 4 KiB (medians of 1,000): versioning takes a PUT of a new key from 6.49 to 6.73 ms, and a PUT
 over a key from 6.48 to 6.87 ms. With 10 and 100,000 versions of a key, a PUT takes 5.68 and 5.61 ms, a GET 1.29
@@ -19,11 +19,12 @@ import argparse
 import gc
 import itertools
 import os
+import random
 import time
 import tracemalloc
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from statistics import mean, median
 from typing import Final
@@ -33,12 +34,13 @@ from bench.groups import cluster_in
 from bench.harness.machine import noise_checked
 from bench.harness.network import Network
 from bench.harness.s3_client import BucketClient
+from bench.harness.s3_servers import gateway_of
 from bench.harness.signals import exit_on_signals
-from bench.s3 import gateway_of
 from dfs.client import DfsClient
 from dfs.client.namespace import core_of
 from dfs.client.object_metadata.record import Metadata
 from dfs.config import GIB
+from dfs.errors import NotFound
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import RaiseLevel, encode_command
 from dfs.net import messages as m
@@ -99,8 +101,12 @@ def measure_depth(client: DfsClient, kept: BucketClient, count: int, versions: i
         compare(title, count, {name: partial(send, request, pattern) for name, pattern in patterns.items()})
 
 
+def await_sweeps(client: DfsClient) -> None:
+    core_of(client).ask(m.ListSnapshots("/kept"), m.ListSnapshotsReply)  # a request for the whole tree waits for them
+
+
 def measure_sweeps(client: DfsClient) -> None:
-    """Time a change of a whole directory, up to the first answer about it."""
+    """Time a change of a whole directory, up to the end of its sweep."""
     client.make_directory("/tree")
     count = sum(client.copy("/plain/few", f"/tree/{it}", recursive=True).file_count for it in range(20))
     changes: dict[str, Callable[[], object]] = {
@@ -111,7 +117,7 @@ def measure_sweeps(client: DfsClient) -> None:
     for title, change in changes.items():
         began_s = time.perf_counter()
         change()
-        client.objects("/kept").list_keys(limit=1)
+        await_sweeps(client)
         print(f"{title}, {count} files: {time.perf_counter() - began_s:.1f} s")
 
 
@@ -128,8 +134,33 @@ def probe(client: DfsClient, is_done: Callable[[], bool]) -> dict[str, list[floa
     return times
 
 
-def measure_interference(owner: DfsClient, other: DfsClient, count: int) -> None:
-    """Compare the requests of `other` before and during each change that `owner` makes to `count` versioned files."""
+def probe_inside(client: DfsClient, directories: int, width: int, is_done: Callable[[], bool]) -> dict[str, float]:
+    """Return the longest time of each kind of request for the old and new names of the directory, in seconds."""
+    ask = core_of(client).ask
+    requests: dict[str, Callable[[str], object]] = {
+        "stat": lambda key: client.stat(f"/kept/{key}"),
+        "put": lambda key: client.put(b"", f"/kept/{key}", overwrite=True, parents=True),
+        "list": lambda key: list(client.list(f"/kept/{key.rpartition('/')[0]}")),
+        "list objects": lambda key: ask(m.ListObjects("/kept", 1, start=key), m.ListObjectsReply),
+        "list versions": lambda key: ask(m.ListVersions("/kept", 1, start=key), m.ListVersionsReply),
+    }
+    longest: dict[str, float] = {}
+    while not (longest and is_done()):
+        for name, request in requests.items():
+            time.sleep(PROBE_PAUSE_S)
+            key = f"{random.choice(('tree', 'moved'))}/{random.randrange(directories)}/{random.randrange(width)}"
+            began_s = time.perf_counter()
+            with suppress(NotFound):
+                request(key)
+            longest[name] = max(longest.get(name, 0), time.perf_counter() - began_s)
+    return longest
+
+
+def measure_interference(owner: DfsClient, other: DfsClient, inside: DfsClient, count: int) -> None:
+    """Compare the requests of `other` before and during each change that `owner` makes to `count` versioned files.
+
+    Meanwhile, `inside` uses those files.
+    """
     for path in "/other", "/seed", "/kept", "/kept/tree":
         owner.make_directory(path)
     owner.put(CONTENT, "/file")
@@ -147,7 +178,7 @@ def measure_interference(owner: DfsClient, other: DfsClient, count: int) -> None
     def complete(change: Callable[[], object]) -> float:
         began_s = time.perf_counter()
         change()
-        owner.objects("/kept").list_keys(limit=1)
+        await_sweeps(owner)
         return time.perf_counter() - began_s
 
     changes: dict[str, Callable[[], object]] = {
@@ -155,11 +186,15 @@ def measure_interference(owner: DfsClient, other: DfsClient, count: int) -> None
         "delete": partial(owner.delete, "/kept/moved", recursive=True),
         "expire": expire,
     }
-    with ThreadPoolExecutor(1) as pool:
+    with ThreadPoolExecutor(2) as pool:
         for title, change in changes.items():
             before = probe(other, pool.submit(time.sleep, min(20, count / 2000)).done)
-            during = probe(other, (work := pool.submit(complete, change)).done)
+            work = pool.submit(complete, change)
+            waits = None if change is expire else pool.submit(probe_inside, inside, count // width, width, work.done)
+            during = probe(other, work.done)
             print(f"{title}, {count // width * width} files: {work.result():.0f} s")
+            if waits is not None:
+                print(f"  longest wait inside: {', '.join(f'{it} {s:.2f} s' for it, s in waits.result().items())}")
             for name in before:
                 pairs = {it.__name__: (it(before[name]), it(during[name])) for it in (median, mean, p99)}
                 texts = (f"{it} {old:.2f} -> {new:.2f} ms ({new / old:.1f}x)" for it, (old, new) in pairs.items())
@@ -213,8 +248,9 @@ def main() -> None:
             cluster_in(directory_with_space(GIB), Network(), fsync="yes") as cluster,
             cluster.client(timeout_s=SWEEP_TIMEOUT_S) as owner,
             cluster.client() as other,
+            cluster.client() as inside,
         ):
-            measure_interference(owner, other, given.sweeps)
+            measure_interference(owner, other, inside, given.sweeps)
         return
     with (
         cluster_in(directory_with_space(GIB), Network(), fsync="yes") as cluster,

@@ -1,14 +1,13 @@
 """File versions keep their bytes and locks. Each mutation shows that the oracle detects a fault by itself."""
 
-from contextlib import suppress
 from unittest.mock import patch
 
 import pytest
 
-from dfs.errors import NotFound, Overloaded
 from dfs.net import messages as m
 from dfs.net.stamps import LockMode, VersionLock
 from tests.support.sim.cluster.convergence import converge
+from tests.support.sim.cluster.events.versions import repeated
 from tests.support.sim.cluster.regressions import VERSION_FAULTS
 from tests.support.sim.cluster.scenarios import simulated, wait_until
 from tests.support.sim.source_mutations import Mutations
@@ -145,30 +144,22 @@ async def test_a_large_history_does_not_delay_the_expiry_elsewhere(cluster):
         assert cluster.parts.find("/large").file_count > 50
 
 
-@pytest.mark.parametrize(
-    ("path", "hurried_max", "steps"),
-    [("/other", 50, range(20, 45)), ("/d/old", 50, range(4, 9)), ("/other", 51, range(4, 9))],
-)
-def test_only_a_large_sweep_takes_short_steps_for_requests_that_do_not_wait_for_it(path, hurried_max, steps):
-    @simulated("abc")
-    async def scenario(cluster):
-        await fill(cluster, "/d", 50)
-        await cluster.put("/other", [100])
-        await cluster.step(1)
-        cluster.commit_s = 0.2
-        with (
-            patch("dfs.master.state.versions.sweeps.STEP_MAX", 12),
-            patch("dfs.master.files.pacing.BUSY_STEP_MAX", 1),
-            patch("dfs.master.files.version_sweeps.HURRIED_ENTRIES_MAX", hurried_max),
-        ):
-            await cluster.change(m.Delete, "/d/old", recursive=True)
-            while cluster.parts.sweeps:
-                with suppress(Overloaded, NotFound):
-                    await cluster.ask(m.Stat(path))
-                await cluster.step(0.1)
-        assert cluster.commands["ContinueSweep"] in steps
-
-    scenario()
+@simulated("abc")
+async def test_requests_for_a_moved_directory_do_not_wait_for_its_sweep(cluster):
+    await fill(cluster, "/d", 60)
+    cluster.commit_s = 0.02
+    with patch("dfs.master.state.versions.sweeps.STEP_MAX", 1):
+        await cluster.change(m.Rename, "/d/old", "/d/new")
+        await repeated(lambda: cluster.put("/d/old/9", [200]))
+        await repeated(lambda: cluster.change(m.Delete, "/d/new/8"))
+        await repeated(lambda: cluster.put("/d/new/99", [300]))
+        cluster.check()
+        assert len(cluster.parts.sweeps) == 2
+        await cluster.recovery.restart_masters()
+        await cluster.settle(lambda: cluster.parts.sweeps)
+    cluster.check()
+    names = "old/9", "new/9", "old/8", "new/8", "new/99"
+    assert [len(versions(cluster, f"/d/{name}")) for name in names] == [3, 1, 2, 2, 1]
 
 
 @pytest.mark.full

@@ -14,7 +14,6 @@ from dfs.master.state.operations.declarations import OPERATIONS
 from dfs.net.messages import Mutation
 
 BUSY_STEP_MAX: Final = 10  # entries per step while clients are active, which takes about as long as a small write
-HURRIED_STEP_MAX: Final = 50  # the same for work without pauses, which needs fewer Raft entries that way
 ACTIVE_S: Final = 0.5  # clients count as active for this long after a request
 PAUSE_FACTOR: Final = 2.0  # the pause after a step, relative to its CPU time
 
@@ -27,13 +26,12 @@ class Pacer:
         self._requests = {kind.__name__ for kind, it in OPERATIONS.items() if it.paths or issubclass(kind, Mutation)}
 
     @asynccontextmanager
-    async def step(self, limit: int, *, is_hurried: bool = False) -> AsyncIterator[int]:
+    async def step(self, limit: int) -> AsyncIterator[int]:
         """Enclose one step, and yield how many entries it may visit: `limit`, or fewer while clients are active."""
         async with self._lock:
             began_s = time.process_time()
-            busy_limit = min(limit, HURRIED_STEP_MAX if is_hurried else BUSY_STEP_MAX)
-            yield busy_limit if self._has_active_clients() else limit
-            has_pause = not is_hurried and self._has_active_clients()
+            yield min(limit, BUSY_STEP_MAX) if self._has_active_clients() else limit
+            has_pause = self._has_active_clients()
             await asyncio.sleep(PAUSE_FACTOR * (time.process_time() - began_s) if has_pause else 0)
 
     def _has_active_clients(self) -> bool:

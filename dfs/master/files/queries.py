@@ -1,5 +1,7 @@
 """The handlers of the reads that stat, list and search the namespace."""
 
+import dataclasses
+
 from msgspec.structs import replace
 
 from dfs.errors import RESOLVED_PATH, InvalidArgument, NotFound
@@ -10,7 +12,7 @@ from dfs.master.state.handlers.lock_commands import list_locks
 from dfs.master.state.handlers.put_checks import check_put
 from dfs.master.state.operations import effects, identities
 from dfs.master.state.operations.declarations import read
-from dfs.master.state.operations.lookups import LITERAL, follow
+from dfs.master.state.operations.lookups import LISTED, LISTED_LITERAL, LITERAL, follow
 from dfs.master.state.operations.rights import ANY, LIST, READ, WRITE, Need, Rights, need_to_put, on_path, on_root
 from dfs.master.state.queries.confinement import Subtree
 from dfs.master.state.queries.differences import diff_directories, diff_file
@@ -28,7 +30,7 @@ from dfs.master.state.queries.mirrors import list_mirrors, list_origins
 from dfs.master.state.queries.object_listing import list_objects
 from dfs.master.state.queries.open_files import check_version, summarize_edits
 from dfs.master.state.queries.past import list_past
-from dfs.master.state.queries.version_listing import list_versioning, list_versions
+from dfs.master.state.queries.version_listing import list_versioning, version_page
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus
 
@@ -94,27 +96,33 @@ class NamespaceQueries:
         page = list_directory(self._state.parts, query.path, query.after, query.limit, with_xattrs=query.with_xattrs)
         return self._listing(query.path, *page)
 
-    @read(m.ListTree, paths={"path": follow(on_deleted=True)}, rights=on_path(LIST), is_counted=True)
+    @read(
+        m.ListTree, paths={"path": dataclasses.replace(LISTED, on_deleted=True)}, rights=on_path(LIST), is_counted=True
+    )
     def _list_tree(self, query: m.ListTree) -> m.Message:
         return self._listing(query.path, *list_tree(self._state.parts, query.path, query.after, query.limit))
 
     def _listing(self, path: str, entries: tuple[FileStatus, ...], has_more: bool) -> m.Message:
+        self._state.parts.require_swept(path, (entry.path for entry in entries))
         return m.ListDirectoryReply(self._tails.with_tail_sizes(path, entries), has_more)
 
-    @read(m.ListDirectories, paths={"path": follow()}, rights=on_path(LIST), is_counted=True)
+    @read(m.ListDirectories, paths={"path": LISTED}, rights=on_path(LIST), is_counted=True)
     def _list_directories(self, query: m.ListDirectories) -> m.Message:
         return m.ListDirectoriesReply(*list_directories(self._state.parts, query.path, query.start))
 
-    @read(m.ListObjects, paths={"path": LITERAL}, rights=on_path(LIST), is_counted=True)
+    @read(m.ListObjects, paths={"path": LISTED_LITERAL}, rights=on_path(LIST), is_counted=True)
     def _list_objects(self, query: m.ListObjects) -> m.Message:
         page = list_objects(self._state.parts, query)
+        self._state.parts.require_swept(query.path, (entry.path for entry in page.entries))
         if query.with_tails:
             return page
         return replace(page, entries=self._tails.with_tail_sizes(query.path, page.entries))
 
-    @read(m.ListVersions, paths={"path": LITERAL}, rights=on_path(LIST), is_counted=True)
+    @read(m.ListVersions, paths={"path": LISTED_LITERAL}, rights=on_path(LIST), is_counted=True)
     def _list_versions(self, query: m.ListVersions) -> m.Message:
-        return list_versions(self._state.parts, query)
+        reply, keys = version_page(self._state.parts, query)
+        self._state.parts.require_swept(query.path, keys)
+        return reply
 
     @read(
         m.ListVersioning,

@@ -83,6 +83,15 @@ class ContinueSweep(m.Message, frozen=True, array_like=True):
     limit: int
 
 
+@m.message(0x08F4)
+class SweepAhead(m.Message, frozen=True, array_like=True):
+    """Visit up to `limit` entries of unfinished sweeps, for which requests for these paths wait. Reply: Done."""
+
+    paths: tuple[str, ...]
+    is_shallow: bool
+    limit: int
+
+
 @m.message(0x08F2)
 class ExpireKeyTrash(m.Message, frozen=True, array_like=True):
     """Free those of these trash entries that give way to the access key, because the cluster is full.

@@ -3,7 +3,7 @@
 The container also has the limits and the background work that involve several tables.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 
 from dfs.errors import HasSnapshots, LimitExceeded, NotADirectory, NotFound, Overloaded, QuotaExceeded, Unsupported
@@ -76,11 +76,11 @@ from dfs.master.state.tree.unlinked import RETAINED_FILES, UNLINKED, UnlinkedLis
 from dfs.master.state.versions.history import Name, stamp_in
 from dfs.master.state.versions.keeper import Keeper
 from dfs.master.state.versions.roots import VERSIONED_ROOTS, RootTable
-from dfs.master.state.versions.sweeps import SWEEPS, SweepQueue
+from dfs.master.state.versions.sweeps import SWEEPS, SWEPT_AHEAD, SweepQueue
 from dfs.net.parts import SIZE_TOTAL_MAX
 from dfs.net.stamps import split_version
-from dfs.paths import ROOT, SNAPSHOTS_MARK, shown, split
-from dfs.rules.feature_level import LEVEL_PRIVATE_COPIES, LEVEL_TRASHED_DIRECTORIES
+from dfs.paths import ROOT, SNAPSHOTS_MARK, join, shown, split
+from dfs.rules.feature_level import LEVEL_CONCURRENT_SWEEPS, LEVEL_PRIVATE_COPIES, LEVEL_TRASHED_DIRECTORIES
 from dfs.rules.ids import ChunkHandle
 from dfs.rules.protection import staying_servers
 
@@ -147,6 +147,7 @@ TABLES: Final[tuple[BoundTable | Trees, ...]] = (
     owned_by("trash", TRASH_DIRECTORIES),
     owned_by("trash", TRASH_ANCESTRY),
     owned_by("trash", TRASH_ACTORS),
+    owned_by("sweeps", SWEPT_AHEAD),
 )
 BOUND_TABLES: Final = tuple(entry for entry in TABLES if isinstance(entry, BoundTable))
 HEADER_FIELDS: Final = (  # stored in the first record of a checkpoint
@@ -223,12 +224,18 @@ class StateParts:
         """The access to file versions for the current command."""
         return Keeper(self.namespace, self.versioned, self.now_us, self.clock_ms if self.trash_keep_ms else 0)
 
-    def require_settled(self, path: str, *, is_shallow: bool = False) -> None:
+    def require_settled(self, path: str, *, is_shallow: bool = False, skips_sweeps: bool = False) -> None:
         """Raise `Overloaded` if a request for `path` must wait for a snapshot restore or a sweep of file versions."""
         if self._restore is not None:
             self._restore.check(path, is_shallow=is_shallow)
+        if self.sweeps and not skips_sweeps:
+            self.sweeps.check(self.namespace, (path,), is_shallow=is_shallow)
+
+    def require_swept(self, path: str, listed: Iterable[str]) -> None:
+        """Raise `Overloaded` unless the versions are current at a path, and at the relative paths of its listing."""
         if self.sweeps:
-            self.sweeps.check(self.namespace, path, is_shallow=is_shallow)
+            paths = [path, *(join(path, name.removesuffix("/")) for name in listed if name)]
+            self.sweeps.check(self.namespace, paths, is_shallow=True)
 
     def tick(self, now_ms: int) -> None:
         """Advance the replicated clock to a command's timestamp, and with it the cutoff time for committing chunks.
@@ -317,6 +324,7 @@ class StateParts:
         self.namespace.has_timelines = self.level >= LEVEL_TIMELINES
         self.namespace.has_former_directories = self.level >= LEVEL_TRASHED_DIRECTORIES
         self.namespace.has_private_uploads = self.level >= LEVEL_PRIVATE_COPIES
+        self.sweeps.is_concurrent = self.level >= LEVEL_CONCURRENT_SWEEPS
         self.quotas.tails_yield = self.level >= LEVEL_YIELDING_TAILS
         self.sharing.stamps_names = self.level >= LEVEL_VERSIONED_LINKS
         if self.level >= LEVEL_EDITS and not self.edits.first_revision:

@@ -4,7 +4,7 @@ import dfs.master.assembly  # noqa: F401 - declares the reads, whose paths `foll
 from dfs.errors import Overloaded
 from dfs.master.admin.export import export_lines, import_pieces
 from dfs.master.raft_state import MasterState
-from dfs.master.state.commands import ExpireLocks, ExpireTrash, PutServer, RaiseLevel
+from dfs.master.state.commands import ExpireLocks, ExpireTrash, PutServer, RaiseLevel, SweepAhead
 from dfs.master.state.operations.request_paths import followed
 from dfs.master.state.queries.listings import stat_path
 from dfs.master.state.queries.open_files import plan_pins
@@ -42,8 +42,13 @@ class Master:
         command = kind(CallId(SESSION, self.sequence, self.sequence), *arguments, **keywords)
         while getattr(reply := self.apply(command), "code", "") == "overloaded":
             if self.state.parts.sweeps:
-                self.apply(ExpireTrash(0))
+                self.advance()
         return reply
+
+    def advance(self):
+        """Do one step of what requests wait for, and as little else as possible."""
+        wanted = self.state.parts.sweeps.take_wanted()
+        self.apply(ExpireTrash(0) if wanted is None else SweepAhead(*wanted, 1000))
 
     def do(self, kind, *arguments, **keywords):
         reply = self.send(kind, *arguments, **keywords)
@@ -68,7 +73,7 @@ class Master:
             try:
                 return stat_path(self.state.parts, followed(self.state.parts, m.Stat(path, is_itself=True)).path)
             except Overloaded:
-                self.apply(ExpireTrash(0))
+                self.advance()
 
     def keep_open(self, *numbers):
         if (command := plan_pins(self.state.parts, numbers)) is not None:

@@ -44,6 +44,7 @@ def require_delegable(parts: StateParts, command: m.AcquireDirectory) -> None:
         "a snapshot": any(inner for inner, _ in parts.snapshots.below(path)),
         "a file under record append": bool(parts.tails.below(path)),
         "a snapshot restore": parts.restore is not None and is_below(parts.restore.path, path),
+        "a sweep of versions": parts.sweeps.is_concurrent and parts.sweeps.want(parts.namespace, [path]) is not None,
     }
     for obstacle, is_present in obstacles.items():
         if is_present:

@@ -11,7 +11,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from dfs import errors
-from dfs.master.state.commands import ExpireVersions
+from dfs.master.state.commands import ExpireVersions, SweepAhead
 from dfs.master.state.handlers import object_commands, tree_commands
 from dfs.master.state.implicit_directories import Pruner, mark_implicit, require_root
 from dfs.master.state.operations.declarations import Change, leader_command, mutation
@@ -31,6 +31,7 @@ from dfs.net.attributes import changed
 from dfs.net.parts import CONTENT_XATTRS, NewAttributes
 from dfs.net.stamps import NULL_ID, STAMP_XATTR, UNLOCKED, Stamp, Written, check_version_id
 from dfs.paths import check_canonical, join, parent, shown, split
+from dfs.rules.feature_level import LEVEL_CONCURRENT_SWEEPS
 
 FORGET_STEP_MAX: Final = 200  # names per `ForgetPast`
 
@@ -165,6 +166,15 @@ def expire_versions(parts: StateParts, command: ExpireVersions) -> m.Done:
         with suppress(errors.DfsError):
             _deletable(parts, entry, only_old=True, bypass=False)
             parts.keeper.remove_old(entry.path, entry.version_id, skip_trash=True)
+    return m.Done()
+
+
+@leader_command(
+    SweepAhead, since=LEVEL_CONCURRENT_SWEEPS, changes={}, shares=(), new_chunks=None, versions={}, is_user_change=False
+)
+def sweep_ahead(parts: StateParts, command: SweepAhead) -> m.Done:
+    if command.limit > 0:
+        parts.sweeps.visit_ahead(parts.keeper, command.paths, command.limit, is_shallow=command.is_shallow)
     return m.Done()
 
 

@@ -16,7 +16,7 @@ from dfs.master.state.versions.roots import ROOTS_MAX, SETTINGS_XATTR, history_o
 from dfs.net import messages as m
 from dfs.net.attributes import DIRECTORY_MODE, make_attributes, with_stamps_of
 from dfs.net.stamps import HISTORY
-from dfs.paths import join, overlap, shown
+from dfs.paths import join, shown
 from dfs.rules.formatting import shell_quote
 
 PERIOD_MAX_MS: Final = m.DefaultRetention(years=100).duration_ms  # as in S3
@@ -80,7 +80,7 @@ def _check_place(parts: StateParts, path: str) -> None:
                 (shown(other), _unnesting_advice(parts, other)) if is_inner else ("a directory above it", "")
             )
             raise Conflict(f"cannot set versioning for {shown(path)}, because {where} is versioned{advice}")
-    if parts.versioned.get(path, True) and any(overlap(path, mirror) for mirror in parts.snapshots.mirrors()):
+    if parts.versioned.get(path, True) and any(parts.snapshots.mirrors(path)):
         raise Conflict(f"{shown(path)} overlaps a mirror, which has the versions of its source until it is promoted")
     if path not in parts.versioned and len(parts.versioned) >= ROOTS_MAX:
         raise LimitExceeded(f"the limit of {ROOTS_MAX} versioned directories is reached; version their parent instead")

@@ -14,10 +14,15 @@ class Lookup:
     unless: str | None = None
     on_deleted: bool | str = False
     is_shallow: bool | str = False
+    skips_sweeps: bool = (
+        False  # the reply shows no versions, or the handler awaits the sweeps for the names in its page
+    )
 
 
 LITERAL: Final = Lookup(is_resolved=False)  # the handler gets the path as it was sent; it cannot start at an inode
 LITERAL_OR_EMPTY: Final = Lookup(is_resolved=False, is_optional=True)
+LISTED: Final = Lookup(follows=True, skips_sweeps=True)
+LISTED_LITERAL: Final = Lookup(is_resolved=False, skips_sweeps=True)
 
 
 def is_set(request: object, option: bool | str) -> bool:

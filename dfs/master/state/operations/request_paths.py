@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from dfs.errors import Conflict, LinkLoop, NotADirectory, NotFound
+from dfs.errors import Conflict, LinkLoop, NotADirectory, NotFound, Overloaded
 from dfs.master.state.levels import LEVEL_INODES
 from dfs.master.state.operations.conflicts import recall_for
 from dfs.master.state.operations.declarations import OPERATIONS
@@ -35,7 +35,11 @@ def followed[MessageT: m.Message](parts: StateParts, message: MessageT, key: m.K
     Raise `LinkLoop`, `NotFound`, `Conflict` (an inode no longer exists) or `Overloaded` (a path is being restored or
     recalled). Raise `OutsideRoot` if a symbolic link leaves the directory of `key`; an inode outside it does not exist.
     """
-    resolved = _resolved(parts, message, None if key is None else Subtree(parts, key.root))
+    try:
+        resolved = _resolved(parts, message, None if key is None else Subtree(parts, key.root))
+    except Overloaded:  # so that a batch need not be repeated for each of its paths
+        parts.sweeps.want(parts.namespace, (path for path, lookup in _paths(message) if _is_deep(lookup)))
+        raise
     if parts.delegates.holders:
         recall_for(parts, message, resolved, key)
     return resolved
@@ -43,9 +47,9 @@ def followed[MessageT: m.Message](parts: StateParts, message: MessageT, key: m.K
 
 def _resolved[MessageT: m.Message](parts: StateParts, message: MessageT, within: Subtree | None) -> MessageT:
     if getattr(message, "root_depth", None) is not None:  # an object request follows no links and takes no inodes
-        for path in _object_paths(message):
+        for path, lookup in _paths(message):
             split(path)
-            parts.require_settled(path)
+            parts.require_settled(path, skips_sweeps=lookup.skips_sweeps)
         return message
     is_plain = not (parts.has_links or parts.restore or parts.sweeps)  # fast path: only an inode needs resolving
     changes: dict[str, Any] = {}
@@ -66,13 +70,17 @@ def _resolved[MessageT: m.Message](parts: StateParts, message: MessageT, within:
     return msgspec.structs.replace(message, **changes) if changes else message
 
 
-def _object_paths(message: m.Message) -> Iterator[str]:
+def _is_deep(lookup: Lookup) -> bool:
+    return not (lookup.is_shallow or lookup.skips_sweeps)
+
+
+def _paths(message: m.Message) -> Iterator[tuple[str, Lookup]]:
     for field, lookup in OPERATIONS[type(message)].paths.items():
         value = getattr(message, field)
         if not isinstance(value, str):
-            yield from (item.path for item in value)
+            yield from ((item if isinstance(item, str) else item.path, lookup) for item in value)
         elif value or not lookup.is_optional:
-            yield value
+            yield value, lookup
 
 
 def _implied_revision(parts: StateParts, message: m.CommitFile, path: str) -> int:
@@ -97,7 +105,7 @@ def _resolve(parts: StateParts, message: m.Message, lookup: Lookup, path: str, w
     is_bare, requested = False, path
     if path.startswith(INODE_MARK) and parts.level >= LEVEL_INODES:
         path, is_bare = _from_inode(parts, message, lookup, path, within)
-    parts.require_settled(path, is_shallow=is_set(message, lookup.is_shallow))
+    parts.require_settled(path, is_shallow=is_set(message, lookup.is_shallow), skips_sweeps=lookup.skips_sweeps)
     if parts.has_links and not is_bare and not (parts.namespace.has_versions and split_version(path)):
         is_followed = lookup.follows and not (lookup.unless and getattr(message, lookup.unless))
         try:
@@ -106,7 +114,7 @@ def _resolve(parts: StateParts, message: m.Message, lookup: Lookup, path: str, w
             raise OutsideRoot(requested) from None
         if parts.level >= LEVEL_INODES and is_detached(path):  # a link to `/` followed by a component with NUL
             raise NotFound(f"{shown(path)} does not exist")
-        parts.require_settled(path, is_shallow=is_set(message, lookup.is_shallow))
+        parts.require_settled(path, is_shallow=is_set(message, lookup.is_shallow), skips_sweeps=lookup.skips_sweeps)
     return path
 
 

@@ -19,7 +19,7 @@ from dfs.master.state.versions.history import as_regular, stamp_in
 from dfs.master.state.versions.keeper import Keeper
 from dfs.master.state.versions.rule import Effect
 from dfs.master.state.versions.spans import NO_ORIGIN, NameOrigin, origin_in
-from dfs.master.state.versions.sweeps import Sweep, SweepQueue
+from dfs.master.state.versions.sweeps import Sweep
 from dfs.net.attributes import Attributes
 from dfs.net.stamps import UNLOCKED, VersionLock, Written, stored_stamp
 from dfs.paths import SNAPSHOTS_MARK, is_below, parent, shown
@@ -70,8 +70,8 @@ def keeping_versions(
         require_locks(parts, next(iter(effects)))
         rule.check_retention(lock.mode, lock.until_ms, parts.calendar_ms)
     declared, effects = effects, _with_hard_links(parts, effects)
-    for path in effects if parts.sweeps else ():
-        parts.sweeps.check(parts.namespace, path, is_shallow=False)
+    if parts.sweeps:
+        parts.sweeps.check(parts.namespace, effects)
     if not any(map(parts.versioned.governing, effects)):
         yield
         return
@@ -150,7 +150,7 @@ def _record(
     changed: Mapping[str, Node | None],
     lock: VersionLock,
 ) -> None:
-    sweeps = SweepQueue()
+    sweeps = []
     for path, old in before.items():
         if path not in changed:
             if old.copy is not None:
@@ -172,5 +172,5 @@ def _record(
         if (left := before[path].unkept) is not None and (identity := before[path].identity) is not None:
             heir = None if as_regular(changed[path]) else keeper.timelines.heir(path, identity[0])
             keeper.timelines.record_unkept(path, left, heir)
-    sweeps.step(keeper)
-    parts.sweeps += sweeps
+    if sweeps:
+        parts.sweeps.begin(keeper, sweeps)

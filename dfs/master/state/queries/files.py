@@ -94,7 +94,7 @@ def contents_of(parts: StateParts, paths: Iterable[str]) -> Iterator[tuple[str, 
     The extents are None if the file has too many for one reply, has an unsealed chunk, or has a hole.
     """
     for path in paths:
-        parts.require_settled(path, is_shallow=True)
+        parts.require_settled(path, is_shallow=True, skips_sweeps=True)
         if is_detached(path):
             raise errors.InvalidName(f"{shown(path)}: a batch cannot address files by inode")
         try:

@@ -18,10 +18,11 @@ from dfs.master.state.reply_budget import first_page
 from dfs.master.state.tree.nodes import Directory, File, Node, count_nodes
 from dfs.master.state.versions.history import Name, as_regular, stamp_in, unmarked_entries
 from dfs.master.state.versions.roots import history_of, settings_of
+from dfs.master.state.versions.sweeps import Sweep
 from dfs.net import messages as m
 from dfs.net.parts import saturated
 from dfs.net.stamps import HISTORY_MARK, NULL_ID, check_version_id
-from dfs.paths import NAME_SIZE_MAX, split
+from dfs.paths import NAME_SIZE_MAX, overlap, split
 from dfs.rules.key_order import common_prefix, successor
 from dfs.rules.partial_names import is_in_saved_upload
 
@@ -44,32 +45,40 @@ def list_versioning(parts: StateParts, query: m.ListVersioning) -> m.ListVersion
 
 
 def list_versions(parts: StateParts, request: m.ListVersions) -> m.ListVersionsReply:
+    return version_page(parts, request)[0]
+
+
+def version_page(parts: StateParts, request: m.ListVersions) -> tuple[m.ListVersionsReply, list[str]]:
+    """Return a page, and the keys that it depends on. It is correct only if no sweep has yet to visit any of them."""
     check_listing(parts, request)
     if request.after_id:
         check_version_id(request.after_id)
     page, root = _VersionPage(request), parts.find_name(request.path)
     start: str | None = max(request.start, request.prefix)
     while start is not None and not page.is_full:
-        start = page.fill(root, start)
+        start = page.fill(_keys(parts, request, root, start))
     entries, tails = tuple(statuses_of(page.entries)), page.open_tails(parts)
-    return m.ListVersionsReply(entries, tuple(page.prefixes), start, tails, tuple(page.latest), page.after_id)
+    reply = m.ListVersionsReply(entries, tuple(page.prefixes), start, tails, tuple(page.latest), page.after_id)
+    return reply, page.keys
 
 
 class _VersionPage(Page[m.ListVersions]):
     def __init__(self, request: m.ListVersions) -> None:
         super().__init__(request)
         self.latest: list[bool] = []
+        self.keys: list[str] = []
         self.after_id = ""
 
-    def fill(self, root: Name, start: str) -> str | None:
-        """Add the keys from `start` on. Return where to continue if the page is full or must skip keys, else None."""
+    def fill(self, keys: Iterator[tuple[str, Name]]) -> str | None:
+        """Add keys. Return where to continue if the page is full or must skip keys, else None."""
         request = self._request
-        for key, name in _walk(root, start, request.hidden):
+        for key, name in keys:
             if key != request.prefix if request.is_exact else not key.startswith(request.prefix):
                 return None
             if self.is_full:
                 return key
-            newest = self._newest(key, name)
+            if (newest := self._newest(key, name)) is not None:
+                self.keys.append(key)
             if newest is not None and (common := common_prefix(key, request.prefix, request.delimiter)):
                 self._add_prefix(common)
                 self._count_seek(key)
@@ -107,6 +116,29 @@ def _versions_after(name: Name, after_id: str) -> Iterator[File]:
     if (current := as_regular(name.live)) is not None and stamp_in(current).time_us < before_us:
         yield current  # the newer versions were deleted since the last page
     yield from name.old_versions(before_us)
+
+
+def _keys(parts: StateParts, request: m.ListVersions, root: Name, start: str) -> Iterator[tuple[str, Name]]:
+    """Like `_walk`, but with the files that have left their names, and that a sweep has yet to add to the history."""
+    walks = [_departed(parts, sweep, request, start) for sweep in parts.sweeps if overlap(sweep.path, request.path)]
+    if not walks:
+        return _walk(root, start, request.hidden)
+    merged = groupby(heapq.merge(*walks, _walk(root, start, request.hidden), key=itemgetter(0)), itemgetter(0))
+    return ((key, next((name for _, name in group if name), Name(None))) for key, group in merged)
+
+
+def _departed(
+    parts: StateParts, sweep: Sweep, request: m.ListVersions, start: str
+) -> Iterator[tuple[str, Name | None]]:
+    """Yield the keys of a tree that has left its path, with None unless a file there awaits its sweep."""
+    top, listed = f"{sweep.path}/", f"{request.path.rstrip('/')}/"
+    above, inner = top[len(listed) :], listed[len(top) :]  # at least one of them is empty
+    if not sweep.has_left or (start > above and not start.startswith(above)):
+        return
+    tree = Name(sweep.tree(parts.namespace)).below(inner.split("/")[:-1])
+    for key, name in _walk(tree, start.removeprefix(above) if start > above else "", request.hidden):
+        is_file = key and not key.endswith("/") and as_regular(name.live)
+        yield above + key, name if is_file and not parts.sweeps.is_done(sweep, inner + key, is_shallow=True) else None
 
 
 def _walk(root: Name, start: str, hidden: str) -> Iterator[tuple[str, Name]]:

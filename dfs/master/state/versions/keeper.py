@@ -6,7 +6,7 @@ change it, and the trash would lose the directories and symbolic links of a dele
 
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -26,6 +26,8 @@ from dfs.net.messages import VersioningSettings, VersioningState
 from dfs.net.stamps import HISTORY, NULL_ID, SETTLE_US, UNLOCKED, Stamp, VersionLock, Written, entry_name, stored_stamp
 from dfs.paths import basename, is_below, parent, shown
 from dfs.rules.upload_names import UPLOADS
+
+MARKER: Final = plain(FILE_MODE, 0, 0, 1)  # the attributes of a delete marker, besides its stamp
 
 
 class Keeper(NamedTuple):
@@ -92,7 +94,7 @@ class Keeper(NamedTuple):
         name, stamp = self.past(path), self.timelines.stamp_to_store(path, copy)
         # A file that was changed while its directory was mirrored has no stamp, although it has older versions.
         is_null = stamp.is_null and name.find_old(NULL_ID) is None
-        stamp = stamp._replace(time_us=_after(name, stamp.time_us), is_null=is_null, is_marker=False)
+        stamp = stamp._replace(time_us=time_after(name, stamp.time_us), is_null=is_null, is_marker=False)
         copy.inode, copy.link_count, copy.attributes = 0, 1, with_stamp(copy.attributes, stamp)
         self.namespace.link(self.locate_old(path, stamp.version_id), copy, self.now_us)
 
@@ -114,7 +116,7 @@ class Keeper(NamedTuple):
     def add_marker(self, path: str, since_us: int = 0) -> Stamp:
         stamp = self._next_stamp([path], [self.settings(self.roots.above(path))])
         stamp = stamp._replace(is_marker=True, since_us=since_us)
-        marker = File(0, 0, self.now_us, self.now_us, with_stamp(plain(FILE_MODE, 0, 0, 1), stamp), 0, extents.EMPTY)
+        marker = File(0, 0, self.now_us, self.now_us, with_stamp(MARKER, stamp), 0, extents.EMPTY)
         self.namespace.create_file(self.locate_old(path, stamp.version_id), marker, self.now_us)
         return stamp
 
@@ -160,7 +162,7 @@ class Keeper(NamedTuple):
             if not roots and old is not None:
                 self.set_stamp(self.namespace.force(path, with_aliases=is_shared), None, NO_ORIGIN)
             return
-        if len(roots) > 1 and old is not None and old.time_us >= _after(self.past(path), self.now_us):
+        if len(roots) > 1 and old is not None and old.time_us >= time_after(self.past(path), self.now_us):
             return  # this command has stamped it under another name
         for name in roots:
             if name not in changed and not any(is_below(name, one) for one in changed):
@@ -188,7 +190,7 @@ class Keeper(NamedTuple):
 
     def _next_stamp(self, paths: Collection[str], settings: Collection[VersioningSettings]) -> Stamp:
         """Return a stamp that follows all versions of these names. A new version `null` replaces the previous one."""
-        time_us = max([_after(self.past(path), self.now_us) for path in paths])
+        time_us = max([time_after(self.past(path), self.now_us) for path in paths])
         if any(it.state is not VersioningState.SUSPENDED for it in settings):
             return Stamp(time_us)
         nulls = {path: null for path in paths if (null := self.past(path).find_old(NULL_ID)) is not None}
@@ -244,7 +246,7 @@ class Keeper(NamedTuple):
             self.stamp(path, Written.WHOLE, [path])
 
 
-def _after(name: Name, time_us: int) -> int:
+def time_after(name: Name, time_us: int) -> int:
     """Return `time_us`, or a later time if the name has an old version that is not older."""
     newest = name.newest_old()
     return time_us if newest is None else max(time_us, newest.time_us + 1)

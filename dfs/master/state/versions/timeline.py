@@ -59,12 +59,14 @@ class Timelines(NamedTuple):
         others = [it for it in timeline_in(history.attributes) if it.kind is not PastKind.UNRECORDED]
         history.attributes = spans.with_timeline(history.attributes, gaps + others)
 
+    def began_us(self, root: str) -> int:
+        return spans.unrecorded_in(self._history(root).attributes)[0].until_us
+
     def stamp_to_store(self, path: str, file: File) -> Stamp:
         """Return the stamp of a file. One without a stamp predates the history, even if it was touched since."""
         stamp = stamp_in(file)
         if stamp.is_null and stored_stamp(file.attributes.xattrs) is None and (root := self._root(path)):
-            began_us = spans.unrecorded_in(self._history(root).attributes)[0].until_us
-            return stamp._replace(time_us=max(1, min(stamp.time_us, began_us)))
+            return stamp._replace(time_us=max(1, min(stamp.time_us, self.began_us(root))))
         return stamp
 
     def _add(self, path: str, span: Span, *, creates: bool) -> None:

@@ -15,7 +15,6 @@ from dfs.master.healing.reports import Reports
 from dfs.master.servers.sessions import ServerSession
 from dfs.master.state.cluster.backups import Backups, Pin
 from dfs.master.state.handlers import version_commands
-from dfs.master.state.operations import version_effects
 from dfs.master.state.versions import rule
 from dfs.master.state.versions.expiry import ExpiryScan
 from dfs.master.state.versions.keeper import Keeper
@@ -76,8 +75,10 @@ REGRESSIONS = {
 VERSION_FAULTS = {  # only histories with versioned directories can find these
     "a write in place keeps no version of a put": Mutation(rule.is_kept, "old.written is Written.WHOLE", "False"),
     "a locked version is overwritten in place": Mutation(rule.is_kept, "is_locked or draft", "draft"),
-    "a sweep of versions ends after one step": Mutation(version_effects._record, "parts.sweeps += sweeps", "pass"),
-    "requests do not wait for a sweep of versions": Mutation(SweepQueue.check, "in self:", "in ():"),
+    "a sweep of versions ends after one step": Mutation(
+        SweepQueue.begin, "self.step(keeper, first)", "self.step(keeper, first); self.clear()"
+    ),
+    "requests do not wait for a sweep of versions": Mutation(SweepQueue.blocked, "in tops:", "in ():"),
     "a snapshot restore keeps no version": Mutation(Keeper.replacing.__wrapped__, "self.displace(path, ", "(path, "),
     "a deleted name gets no marker version": Mutation(Keeper.record_absence, "self.add_marker(path, since_us)", "pass"),
     "a new version lacks the default retention": Mutation(Keeper.stamp, "if not lock.mode", "if False"),

@@ -28,10 +28,10 @@ SCAN_MS = 5_000  # how long before its commit the leader may have found a versio
 def is_waiting(parts: StateParts, path: str) -> bool:
     """Whether requests for a path wait for a sweep or a snapshot restore, so that no client sees its state."""
     try:
-        parts.require_settled(path)
+        parts.require_settled(path, skips_sweeps=True)  # which would make the leader visit the path
     except Overloaded:
         return True
-    return False
+    return any(any(parts.sweeps.blocked(sweep, parts.namespace, [path], is_shallow=True)) for sweep in parts.sweeps)
 
 
 class VersionCheck:

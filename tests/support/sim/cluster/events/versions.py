@@ -1,8 +1,11 @@
 """What clients do in a history with versioned directories, in addition to the other events."""
 
+import asyncio
 import contextlib
+from collections.abc import Awaitable, Callable
+from functools import partial
 
-from dfs.errors import DfsError
+from dfs.errors import DfsError, Overloaded
 from dfs.net import messages as m
 from dfs.net.stamps import LockMode, VersionLock
 from tests.support.in_process.masters import MIB
@@ -117,7 +120,25 @@ async def change_tree(run: Run) -> None:
     if cluster.parts.is_blocked and not run.has_ended:
         cluster.count("sweep in steps" if cluster.parts.sweeps else "snapshot restore in steps")
         happen(run)
+        for tree in (source, target) if cluster.parts.sweeps else ():
+            run.spawn(_pass_sweep(run, f"{tree}/{run.rng.choice(NAMES)}"))
         run.happen(run.rng.choice(("", "", "", "backup", "export", "kill_leader", "restart_masters")))
+
+
+async def _pass_sweep(run: Run, path: str) -> None:
+    """Change a name that a sweep may have yet to visit."""
+    cluster = run.cluster
+    requests = partial(cluster.clients.put, path, [100], 2, 0, None), partial(cluster.change, m.Delete, path)
+    await repeated(run.rng.choice(requests))
+
+
+async def repeated(request: Callable[[], Awaitable[object]]) -> object:
+    """Repeat a request while the masters are overloaded, as a client does."""
+    for _ in range(10):
+        with contextlib.suppress(Overloaded):
+            return await request()
+        await asyncio.sleep(0.05)
+    return await request()
 
 
 @event(2)

@@ -212,7 +212,7 @@ def test_requests_wait_for_a_sweep_which_survives_checkpoints_and_an_emptied_tra
     master.keep_open(*inodes)
     master.put("/v/other")
     with pytest.raises(errors.Overloaded):
-        followed(master.state.parts, m.ListVersions("/v", 1))
+        followed(master.state.parts, m.Stat("/v/d/8"))
     master.do(m.Truncate, at_inode(inodes[-1]), 1)
     assert [master.sizes(f"/v/d/{number}") for number in range(9)] == [[None, 5]] * 9
 
