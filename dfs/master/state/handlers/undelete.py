@@ -102,6 +102,7 @@ def undelete(parts: StateParts, command: m.Undelete) -> m.StatReply:
     new_chunks=None,
     versions=by_handler,
     is_user_change=True,
+    batch="the handler ends it where its budget is spent",
 )
 def undelete_many(parts: StateParts, command: m.UndeleteMany) -> m.CommitManyReply:
     if (count := len(command.entries)) > m.UNDELETE_ENTRIES_MAX:

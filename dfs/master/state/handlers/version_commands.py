@@ -14,6 +14,7 @@ from dfs import errors
 from dfs.master.state.commands import ExpireVersions, SweepAhead
 from dfs.master.state.handlers import object_commands, tree_commands
 from dfs.master.state.implicit_directories import Pruner, mark_implicit, require_root
+from dfs.master.state.operations.batches import Batch
 from dfs.master.state.operations.declarations import Change, leader_command, mutation
 from dfs.master.state.operations.lookups import LITERAL
 from dfs.master.state.operations.rights import GOVERN, LIST, WRITE, Need, Rights
@@ -51,6 +52,7 @@ def _needs_to_delete(request: m.DeleteVersions) -> Sequence[Need]:
     new_chunks=None,
     versions=by_handler,
     is_user_change=True,
+    batch=Batch("entries", m.DELETE_ENTRIES_MAX),
 )
 def delete_versions(parts: StateParts, command: m.DeleteVersions) -> m.DeleteVersionsReply:
     for entry in command.entries if command.rules else ():
@@ -213,6 +215,7 @@ def forget_past(parts: StateParts, command: m.ForgetPast) -> m.TreeStepReply:
     new_chunks=None,
     versions=by_handler,
     is_user_change=True,
+    batch="the attributes of one version, within `XATTRS_SIZE_MAX`",
 )
 def change_version(parts: StateParts, command: m.ChangeVersion) -> m.StatReply:
     path, keeper = command.path, parts.keeper
