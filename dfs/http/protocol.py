@@ -19,6 +19,7 @@ from uvicorn.protocols.http.flow_control import FlowControl
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
 
 from dfs.http.direct import DirectSender
+from dfs.http.inbox import Inbox
 from dfs.http.send_queue import SendQueue
 
 PIPELINE_MAX: Final = 64  # requests that wait behind the running one; the connection is closed after the last
@@ -39,7 +40,7 @@ class PeerState:
 
 @dataclass(slots=True)
 class Reception:
-    """How far the parser has got with one request. Only `has_ended` shows that its body is complete."""
+    """The body of one request, and the connection on which it arrives."""
 
     peer: PeerState
     expects_continue: bool
@@ -47,9 +48,9 @@ class Reception:
     queue: SendQueue
     lend_socket: Callable[[], DirectSender | None]
     send_now: Callable[[memoryview], int]
-    has_ended: bool = False
+    resume: Callable[[], None]
+    inbox: Inbox
     prefetching_since_s: float | None = None  # the event loop's time, while the body is awaited before any handler
-    failure: str = DISCONNECTED  # the reason if it never ends
 
 
 def _with_s3_spelling(head: bytes) -> bytes:
@@ -154,9 +155,8 @@ class StrictProtocol(HttpToolsProtocol):
         if b"host" not in dict(self.headers):  # uvicorn would refuse it, but health probes often omit it
             self.headers.append((b"host", b""))
         self.expect_100_continue &= self.parser.get_http_version() == "1.1"
-        reception = Reception(
-            self._peer, self.expect_100_continue, self.flow, self._queue, self.lend_socket, self.send_now
-        )
+        calls = self.lend_socket, self.send_now, self.resume_body
+        reception = Reception(self._peer, self.expect_100_continue, self.flow, self._queue, *calls, Inbox(self.flow))
         self.scope["state"][RECEPTION] = reception
         super().on_headers_complete()
         if self.parser.should_upgrade() and self.scope["method"] != "CONNECT":  # uvicorn assumes that the body is lost
@@ -174,10 +174,25 @@ class StrictProtocol(HttpToolsProtocol):
             return "The request has more than one Host header."
         return "A # in the request target must be percent-encoded." if b"#" in self.url else ""
 
+    def on_body(self, body: bytes) -> None:
+        if self._receiving is not None and not self.cycle.response_complete:
+            self._receiving.inbox.add(body)
+            self.cycle.message_event.set()
+
+    def resume_body(self) -> None:
+        """Continue to receive the body of the running request, and send "100 Continue" if its client waits for that."""
+        if (cycle := self._running) is None or self.transport.is_closing():
+            return
+        if cycle.waiting_for_100_continue:
+            cycle.waiting_for_100_continue = False
+            self.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+        self.flow.resume_reading()
+
     def on_message_complete(self) -> None:
         if self.parser.should_upgrade() or self._receiving is None:  # httptools has skipped the body
             return
-        self._receiving.has_ended, self._receiving = True, None
+        self._receiving.inbox.end()
+        self._receiving = None
         self._is_discarding = not self.cycle.keep_alive
         super().on_message_complete()
 
@@ -231,7 +246,7 @@ class StrictProtocol(HttpToolsProtocol):
     def _end_input(self, failure: str) -> None:
         """Make the last request end the connection, and fail its body if that is incomplete."""
         if self._receiving is not None and not self._is_discarding:
-            self._receiving.failure, self.cycle.more_body = failure, False
+            self._receiving.inbox.end(failure)
             self.cycle.message_event.set()
         self._is_discarding = True
         if self.cycle is not None:
@@ -278,6 +293,8 @@ class StrictProtocol(HttpToolsProtocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self._peer.has_closed = self._peer.is_lost = True
         self._unset_keepalive_if_required()
+        if self._receiving is not None:
+            self._receiving.inbox.end(DISCONNECTED)
         if self._running is not None:  # uvicorn tells only the last request
             self._running.disconnected = True
             self._running.message_event.set()

@@ -79,10 +79,7 @@ class Payload:
 
     def read(self, size_max: int, *, algorithm: str = "", has_checksum: bool = True) -> bytes:
         """Return the whole verified body; the arguments are those of `pieces`."""
-        content = bytearray()
-        for piece in self.pieces(size_max, algorithm=algorithm, has_checksum=has_checksum):
-            content += piece
-        return bytes(content)
+        return b"".join(self.pieces(size_max, algorithm=algorithm, has_checksum=has_checksum))
 
 
 def _check_size(size: int, size_max: int) -> None:
