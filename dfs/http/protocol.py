@@ -110,6 +110,10 @@ class StrictProtocol(HttpToolsProtocol):
     def _owes_response(self) -> bool:
         return not (self._is_closing or self._running is None or self.cycle.response_complete)
 
+    @property
+    def body_window(self) -> int:
+        return 0 if self._receiving is None else self._receiving.inbox.window
+
     # --- parsing ----------------------------------------------------------------------------------------
 
     def data_received(self, data: bytes | memoryview) -> None:

@@ -12,7 +12,6 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
-from functools import partial
 from multiprocessing.connection import Connection, wait
 from multiprocessing.process import BaseProcess
 from pathlib import Path
@@ -26,6 +25,7 @@ from dfs.http.certificate import Certificate, CertificateFiles, RenewableContext
 from dfs.http.limits import LimitedProtocol, Limits
 from dfs.http.messages import ApplicationFactory
 from dfs.http.proxies import Network
+from dfs.http.shared_buffer import BUFFER_SIZE, SharedBufferProtocol
 from dfs.net.sockets import MOVED_EVERY_S, ListenAddress, address_text, listening_socket, resolve_listen_address
 from dfs.runtime import log as logs
 from dfs.runtime.clock import Deadline
@@ -252,7 +252,12 @@ def _follow_supervisor(pipe: Connection, tls: RenewableContext | None, server: u
 
 def uvicorn_config(bridge: Bridge, options: ServerOptions, tls: RenewableContext | None = None) -> uvicorn.Config:
     """Without `tls`, the server loads the certificate of `options` once."""
-    protocol: Any = partial(LimitedProtocol, limits=options.limits)
+    buffer = memoryview(bytearray(BUFFER_SIZE))
+
+    def connect(**arguments: Any) -> SharedBufferProtocol:
+        return SharedBufferProtocol(LimitedProtocol(**arguments, limits=options.limits), buffer)
+
+    protocol: Any = connect
     return uvicorn.Config(
         bridge,
         interface="asgi3",
