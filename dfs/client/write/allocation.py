@@ -2,7 +2,8 @@
 
 A reserve of preallocated chunks lets a small upload contact the masters only once, to commit. The batch size starts at
 one and doubles, so a program that uploads one file reserves nothing extra. Unused allocations cost nothing; their
-tokens expire. A large chunk is allocated when it is needed, so that it is placed by the servers' current load.
+tokens expire. A large chunk needs a recent allocation, so that it is placed by the servers' current load. Such chunks
+are therefore allocated in batches only while they follow each other quickly.
 
 Chunks belong to no file until the commit. The masters expire an upload that sends no keepalives, which reclaims the
 space of a killed client. A client that abandons a large upload reports that, so the space is freed immediately.
@@ -49,6 +50,7 @@ log = get_logger(__name__)
 class _Reserve:
     ready: deque[WriteTarget] = field(default_factory=deque)
     batch: int = 1
+    refilled_s: float = 0.0  # of `boot_s`
     chunk_size: int = 0
     lock: threading.Lock = field(default_factory=threading.Lock)
 
@@ -85,18 +87,17 @@ class ChunkReserve:
         reserve = self._reserve_for(replication)
         with reserve.lock:
             now_s = boot_s()
+            is_too_old = is_large and now_s - reserve.refilled_s > LARGE_AGE_MAX_S
             bad = self.health.bad(time.monotonic())
             had_any = bool(reserve.ready)
             while reserve.ready:
                 target = reserve.ready.popleft()
-                if now_s < target.fresh_until_s and not target.is_on(bad) and not (is_large and _is_old(target)):
+                if now_s < target.fresh_until_s and not target.is_on(bad) and not is_too_old:
                     return target
-            if had_any:
-                reserve.batch = 1  # the reserve went unused, so restart with the smallest batch
-            if not is_large:
-                self._refill(reserve, replication, deadline)
-                return reserve.ready.popleft()
-        return self.allocate(m.Allocate(1, replication, is_kept=True), [tuple(bad)], deadline)[1][0]
+            if had_any or is_too_old:
+                reserve.batch = 1  # the reserve went unused, or would, so restart with the smallest batch
+            self._refill(reserve, replication, deadline)
+            return reserve.ready.popleft()
 
     def inline_size_max(self, replication: int) -> int:
         """Return the largest chunk that may be stored on the masters instead of on chunk servers; 0 if none may."""
@@ -123,7 +124,7 @@ class ChunkReserve:
     def _refill(self, reserve: _Reserve, replication: int, deadline: Deadline) -> None:
         """Preallocate a batch of chunks and double the next batch's size. Errors from the masters propagate."""
         bad = tuple(self.health.bad(time.monotonic()))
-        wanted = m.Allocate(reserve.batch, replication, is_kept=True)
+        wanted, reserve.refilled_s = m.Allocate(reserve.batch, replication, is_kept=True), boot_s()
         reserve.chunk_size, targets = self.allocate(wanted, [bad], deadline)
         reserve.batch = min(RESERVE_MAX, reserve.batch * 2)
         reserve.ready.extend(targets)
@@ -157,12 +158,8 @@ class ChunkReserve:
                     "a master returned an invalid replication chain; check that it runs this version of dfs"
                 )
             chain = tuple(servers[index] for index in chunk.chain)
-            targets.append(WriteTarget(chunk.handle, chunk.token, chain, *times, chunk.receipt, asked_s))
+            targets.append(WriteTarget(chunk.handle, chunk.token, chain, *times, chunk.receipt))
         return reply.chunk_size, targets
-
-
-def _is_old(target: WriteTarget) -> bool:
-    return boot_s() - target.allocated_s > LARGE_AGE_MAX_S
 
 
 class Keeper:

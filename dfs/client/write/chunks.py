@@ -53,7 +53,6 @@ class WriteTarget:
     commit_until_s: float = math.inf  # an uncommitted chunk is garbage after this time
     keep_within_s: int = 0  # as in AllocateReply
     receipt: bytes = b""  # as in AllocatedChunk
-    allocated_s: float = math.inf  # also of `boot_s`
 
     def is_on(self, servers: Collection[ServerId]) -> bool:
         """Return whether one of `servers` is in this chunk's replication chain."""

@@ -142,3 +142,16 @@ def test_large_chunks_are_allocated_when_they_are_needed(monkeypatch: pytest.Mon
     for _ in range(4):
         allocator.take((), allocation.LARGE_SIZE)
     assert [request.count for request in masters.asked] == [1, 2, 1, 1, 1, 1]
+
+
+@pytest.mark.parametrize(("pause_s", "counts"), [(0.0, [1, 2, 4, 8]), (2 * allocation.LARGE_AGE_MAX_S, [1] * 15)])
+def test_large_chunks_are_allocated_in_batches_only_in_quick_succession(
+    monkeypatch: pytest.MonkeyPatch, pause_s: float, counts: list[int]
+) -> None:
+    masters, now_s = CountingMasters(), boot_s()
+    reserve = made(masters)
+    monkeypatch.setattr(allocation, "boot_s", lambda: now_s)
+    for _ in range(15):
+        Allocator(reserve, 3, 10.0).take((), allocation.LARGE_SIZE)
+        now_s += pause_s
+    assert [request.count for request in masters.asked] == counts
