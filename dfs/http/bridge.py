@@ -33,6 +33,7 @@ class Bridge:
         peer = client_address(peer, headers.get("x-forwarded-for", ""), self._proxies)
         path, query = scope["raw_path"].decode("latin-1"), scope["query_string"].decode("latin-1")
         request = Request(scope["method"], path, query, headers, body, peer, scope["scheme"] == "https", holding.claim)
+        request.has_client_left = lambda: reception.peer.has_closed
         try:
             await body.prefetch()
             response = self._probe(request) if self._probe else None

@@ -53,6 +53,7 @@ class Request:
     peer: str = ""
     is_tls: bool = False
     claim: Callable[[Hashable], None] = lambda _: None
+    has_client_left: Callable[[], bool] = lambda: False  # whether it has closed its end of the connection
     id: str = field(default_factory=lambda: secrets.token_hex(8))
     began_s: float = field(default_factory=time.monotonic)
 

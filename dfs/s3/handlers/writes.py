@@ -206,11 +206,16 @@ def _copies_onto_itself(context: Context) -> bool:
 
 
 def digests_of(context: Context, source: Source, selected: range, algorithm: str) -> tuple[bytes, bytes]:
-    """Read a range of the source, and return its MD5 and checksum. The commit fails if the source changes meanwhile."""
+    """Read a range of the source, and return its MD5 and checksum. The commit fails if the source changes meanwhile.
+
+    This stops when the client has left: it may take hours, and each retry of the request would add the same work.
+    """
     md5, digest = hashlib.md5(usedforsecurity=False), digests.new_digest(algorithm)
     if selected:
         with context.client.open(source.status.path) as file:
             for offset in selected[::PIECE_SIZE]:
+                if offset > selected.start and context.request.has_client_left():
+                    raise S3Error("RequestTimeout", "Nothing was stored: the client closed the connection.")
                 piece = file.read_at(offset, min(PIECE_SIZE, selected.stop - offset))
                 md5.update(piece)
                 digest.update(piece)

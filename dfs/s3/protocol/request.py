@@ -1,7 +1,7 @@
 """Parsing of an HTTP request into bucket, key, parameters and headers."""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Final
 from urllib.parse import quote, unquote
@@ -48,6 +48,7 @@ class S3Request:
     headers: dict[str, str]
     body: Iterator[bytes]
     is_virtual_hosted: bool = False  # the bucket is in the Host header, and the path is the key
+    has_client_left: Callable[[], bool] = lambda: False
 
     @property
     def version_id(self) -> str:
@@ -75,8 +76,8 @@ def parse_request(request: Request, hosts: HostNames = NO_NAMES) -> S3Request:
                 raise not_implemented("notifications")
             raise S3Error("InvalidArgument", f"Duplicate query parameter {name!r}.")
         query[name] = decoded(value)
-    key = normalized_key(key)
-    return S3Request(request.method, request.path, bucket, key, query, request.headers, request.body, bool(hosted))
+    target = request.path, bucket, normalized_key(key), query
+    return S3Request(request.method, *target, request.headers, request.body, bool(hosted), request.has_client_left)
 
 
 def adopt_query_headers(request: S3Request) -> None:

@@ -416,6 +416,26 @@ def test_a_copy_computes_another_checksum(s3, bucket):
     assert base64.b64decode(head["ChecksumSHA256"]) == hashlib.sha256(b"data").digest()
 
 
+@pytest.mark.parametrize("is_part", [False, True], ids=["CopyObject", "UploadPartCopy"])
+def test_a_copy_stops_computing_its_checksum_when_its_client_has_left(
+    gateway, credentials, s3, bucket, client, is_part
+):
+    client.put(b"abc", f"/s3/{bucket}/image")
+    client.truncate(f"/s3/{bucket}/image", 2**40)
+    target = f"/{bucket}/copy"
+    headers = {"x-amz-copy-source": f"{bucket}/image", "x-amz-checksum-algorithm": "CRC32"}
+    if is_part:
+        upload = s3.create_multipart_upload(Bucket=bucket, Key="copy", ChecksumAlgorithm="CRC32")
+        target += f"?partNumber=1&uploadId={upload['UploadId']}"
+    headers = gateway.signed_headers(credentials, "PUT", target, b"", headers) | {"Host": gateway.address}
+    head = f"PUT {target} HTTP/1.1\r\n" + "".join(f"{name}: {value}\r\n" for name, value in headers.items())
+    with socket.create_connection(("127.0.0.1", urlsplit(gateway.url).port), 30) as connection:
+        connection.sendall(head.encode() + b"\r\n")
+        connection.shutdown(socket.SHUT_WR)
+        assert b"<Code>RequestTimeout</Code>" in b"".join(iter(lambda: connection.recv(4096), b""))
+    assert keys_in(s3, bucket) == ["image"]
+
+
 @pytest.mark.guarantee("A bad S3 request stores nothing")
 def test_a_virtual_hosted_request_does_not_reach_another_bucket(gateway, s3, bucket, client):
     confined = new_credentials(client, bucket, f"/s3/{bucket}")  # it cannot see the bucket in the host name
