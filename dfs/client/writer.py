@@ -20,7 +20,7 @@ from dfs.client.calls.attributes import with_creator
 from dfs.client.local_files import PIECE_SIZE
 from dfs.client.parallel import Cancellation, CancelledTransfer, begin
 from dfs.client.rpc.connections import ForkGuard
-from dfs.client.write.allocation import KEPT_SIZE
+from dfs.client.write.allocation import KEPT_SIZE, Allocator
 from dfs.client.write.failed_blocks import is_closed_by_failed_block
 from dfs.client.write.upload import Commit, Upload, check_count
 from dfs.errors import InvalidArgument
@@ -33,6 +33,7 @@ HEAD_SIZE: Final = PIECE_SIZE  # bytes buffered before streaming starts; a small
 WAITING_SIZE: Final = 64 * 1024  # bytes that a closed file may buffer; a transaction has up to 1,000 such files
 AHEAD_SIZE: Final = 32 * 1024 * 1024  # bytes that may be buffered while the previous chunk is not yet on disk
 MEMORY_SIZE: Final = 4 * PIECE_SIZE  # bytes per mmap call: two huge pages
+SPARE_SIZE: Final = 64 * 1024 * 1024  # bytes that a process keeps for its next writers with a `buffer_size`
 SENDERS_MAX: Final = 2  # chunks of one file in flight; each involves several servers
 PAUSE_S: Final = 1.0  # stop streaming a chunk if the program does not fill a piece within this time
 BLOCKED_S: Final = 20.0  # the same limit while the program is blocked by backpressure; servers wait a minute
@@ -88,6 +89,7 @@ class DfsWriter(StoredWhenClosed, io.BufferedIOBase):
     """
 
     status: FileStatus | None = None  # the stored file's status; set by the commit
+    is_checked = False  # whether the caller has confirmed that the masters would accept the file
 
     def __init__(
         self,
@@ -141,7 +143,8 @@ class DfsWriter(StoredWhenClosed, io.BufferedIOBase):
         (self._sending or self._send_head()).add(view)
 
     def _send_head(self) -> _StreamingUpload:
-        sending = self._sending = _StreamingUpload(self.upload, self._commit, self.replication, self._buffer_size)
+        allocator = self.upload.begin(self._commit, self.replication, None if self.is_checked else HEAD_SIZE)
+        sending = self._sending = _StreamingUpload(self.upload, self.name, allocator, self._buffer_size)
         sending.add(memoryview(self.head))
         self.head = bytearray()
         return sending
@@ -313,9 +316,7 @@ class TextWriter(StoredWhenClosed, io.TextIOWrapper):
             self.forget()
 
 
-def _new_pieces() -> list[memoryview]:
-    view = memoryview(map_memory(MEMORY_SIZE))
-    return [view[start : start + PIECE_SIZE] for start in reversed(range(0, MEMORY_SIZE, PIECE_SIZE))]
+_spare_memory: deque[memoryview] = deque(maxlen=SPARE_SIZE // MEMORY_SIZE)  # new pages cost more than filling them
 
 
 class _Pause(Exception):
@@ -361,11 +362,8 @@ class _GrowingChunk:
 class _StreamingUpload:
     """The streaming upload of one file. The program's thread fills chunks, and one thread per chunk sends them."""
 
-    def __init__(self, upload: Upload, commit: Commit, replication: int, buffer_size: int) -> None:
-        """Start the upload; raise early if the commit would fail."""
-        self._upload = upload
-        self._path = commit.path
-        self._allocator = upload.begin(commit, replication, HEAD_SIZE)
+    def __init__(self, upload: Upload, path: str, allocator: Allocator, buffer_size: int) -> None:
+        self._upload, self._path, self._allocator = upload, path, allocator
         self._chunk_size = self._allocator.chunk_size()
         if buffer_size:
             self._chunk_size = min(self._chunk_size, max(PIECE_SIZE, buffer_size // 2))
@@ -373,7 +371,9 @@ class _StreamingUpload:
         self._changed = Condition()
         self._chunks: list[_GrowingChunk] = []
         self._threads: deque[threading.Thread] = deque()
-        self._free: list[memoryview] = []  # reusable pieces
+        self._memory: list[memoryview] = []
+        self._returns_memory = bool(buffer_size)  # as in a server, where more uploads follow
+        self._free: list[memoryview] = []  # reusable pieces of that memory
         ahead_size = self._chunk_size if buffer_size else AHEAD_SIZE
         self._left = -(-(self._chunk_size + ahead_size) // PIECE_SIZE)  # remaining buffer budget, in pieces
         self._room = memoryview(b"")  # the unused part of the last piece
@@ -403,7 +403,9 @@ class _StreamingUpload:
         for thread in self._threads:
             thread.join()
         self._check()
-        self._free, self._room = [], memoryview(b"")
+        if self._returns_memory:  # no sender refers to it any more
+            _spare_memory.extend(self._memory)
+        self._memory, self._free, self._room = [], [], memoryview(b"")
         self._allocator.check_commit_time()
         return tuple(chunk.stored for chunk in self._chunks if chunk.stored is not None)
 
@@ -432,10 +434,18 @@ class _StreamingUpload:
             chunk.is_blocked = False
             self._check()
             self._left -= 1
-            self._free = self._free or _new_pieces()
+            self._free = self._free or self._new_pieces()
             piece = self._free.pop()
             chunk.memory.append(piece)
         return piece[: self._chunk_size - chunk.length]
+
+    def _new_pieces(self) -> list[memoryview]:
+        try:
+            view = _spare_memory.pop()
+        except IndexError:
+            view = memoryview(map_memory(MEMORY_SIZE))
+        self._memory.append(view)
+        return [view[start : start + PIECE_SIZE] for start in reversed(range(0, MEMORY_SIZE, PIECE_SIZE))]
 
     def _grow(self, size: int) -> None:
         """Add `size` bytes to the last chunk. When a buffer is full, wake or start the thread that sends the chunk."""

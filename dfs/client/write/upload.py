@@ -169,14 +169,15 @@ class Upload(Caller):
         with self._allocator(commit.replication) as allocator:
             yield self._chunks(file, commit.path, allocator, lambda _size: None, meter, sparse=sparse, stored=stored)
 
-    def begin(self, commit: Commit, replication: int, size: int) -> Allocator:
+    def begin(self, commit: Commit, replication: int, size: int | None) -> Allocator:
         """Check that the masters would accept `size` bytes for this file, and return the upload's chunk allocator.
 
-        The caller must call the allocator's `end` method.
+        Without a size, nothing is checked. The caller must call the allocator's `end` method.
         """
         if isinstance(commit, m.AppendExtents):
             replication = self._replication_for(commit)
-        self.check(commit, size, replication)
+        if size is not None:
+            self.check(commit, size, replication)
         return Allocator(self._reserve, replication, self._timeout_s)
 
     def inline_size_max(self, replication: int) -> int:

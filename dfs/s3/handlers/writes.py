@@ -85,6 +85,7 @@ def store(
     if (size := payload.declared_size or 0) <= BODY_SIZE_MAX:  # else `pieces` refuses it
         check_put(context, tree, key, size, revision)
     writer = tree.create(key, version=revision, buffer_size=BUFFER_SIZE, lock=lock)
+    writer.is_checked = size > SMALL_SIZE  # a body of unknown size was checked as if it were empty
     try:
         for piece in payload.pieces(BODY_SIZE_MAX, algorithm=algorithm):
             writer.write(piece)

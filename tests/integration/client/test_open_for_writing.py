@@ -274,6 +274,21 @@ def test_write_buffers_are_reused(client: DfsClient, monkeypatch: pytest.MonkeyP
     assert client.stat("/large").size == 20 * MIB
 
 
+def test_bounded_writers_pass_on_only_memory_that_no_sender_uses(client: DfsClient) -> None:
+    tree, data = client.objects("/"), os.urandom(3 * MIB)
+    writer._spare_memory.clear()
+    for key, spare_count in ("first", 1), ("second", 1), ("discarded", 0):
+        file = tree.create(key, buffer_size=4 * MIB)
+        file.write(key.encode() + data)
+        assert not writer._spare_memory
+        if spare_count:
+            file.close()
+            file.commit()
+            assert content(client, f"/{key}") == key.encode() + data
+        file.discard()
+        assert len(writer._spare_memory) == spare_count
+
+
 # --- transactions -------------------------------------------------------------------------------------------
 
 
