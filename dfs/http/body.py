@@ -81,7 +81,7 @@ class RequestBody:
     def __next__(self) -> bytes:
         """Return a piece in the handler's thread, while the event loop receives the following ones."""
         inbox = self._inbox
-        while not (self._is_complete or self._failure or self._is_abandoned):
+        while self._has_more:
             self._resume()
             began_s, size = time.monotonic(), inbox.size
             try:
@@ -100,6 +100,10 @@ class RequestBody:
         if self._is_complete:
             raise StopIteration
         raise BodyIncomplete(self._failure or _STOPPED)
+
+    @property
+    def _has_more(self) -> bool:
+        return not (self._is_complete or self._is_abandoned or self._failure)
 
     def _resume(self) -> None:
         """Ask for the body if the client waits for that, or if reading has stopped and half of the window is free."""
