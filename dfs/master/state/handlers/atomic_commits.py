@@ -38,6 +38,7 @@ from dfs.rules.feature_level import LEVEL_WORK_BUDGET
     shares=(),
     new_chunks="chunks",
     versions={"files": Effect.PUT},
+    batch="atomic; at most PACKED_FILES_MAX files, LINKED_NAMES_MAX hard links and SUBTREE_MAX new directories",
     is_user_change=True,
 )
 def commit_together(parts: StateParts, command: m.CommitTogether) -> m.CommitManyReply:

@@ -25,6 +25,7 @@ from dfs.net.parts import FileFailure
     shares=(),
     new_chunks="chunks",
     versions={"files": Effect.PUT},
+    batch="at most COMMIT_FILES_MAX files",
     is_user_change=True,
 )
 def commit_files(parts: StateParts, command: m.CommitFiles) -> m.CommitFilesReply:
@@ -36,11 +37,12 @@ def commit_files(parts: StateParts, command: m.CommitFiles) -> m.CommitFilesRepl
 def files_reply(parts: StateParts, command: m.CommitFiles, failures: tuple[FileFailure, ...]) -> m.CommitFilesReply:
     """Return the reply to an applied command, with the current statuses of its files."""
     failed, statuses = {failure.index for failure in failures}, []
-    for index, file in enumerate(command.files):
-        if index not in failed:
-            node = parts.namespace.node_at(file.path)
-            assert node is not None, "a committed file does not exist"
-            statuses.append(status_of(file.path, node))
+    with parts.namespace.reading():
+        for index, file in enumerate(command.files):
+            if index not in failed:
+                node = parts.namespace.node_at(file.path)
+                assert node is not None, "a committed file does not exist"
+                statuses.append(status_of(file.path, node))
     return m.CommitFilesReply(failures, tuple(statuses))
 
 

@@ -74,6 +74,7 @@ def _commit_effects(_parts: StateParts, sent: m.CommitFile, found: m.CommitFile)
     shares=(),
     new_chunks="chunks",
     versions=_commit_effects,
+    batch="atomic; at most COMMIT_CHUNKS_MAX extents of one file",
     is_user_change=True,
 )
 def commit_file(parts: StateParts, command: m.CommitFile) -> m.StatReply:

@@ -66,6 +66,7 @@ def acquire(parts: StateParts, command: m.AcquireDelegation) -> m.Done:
     shares=(),
     new_chunks=None,
     versions={},
+    batch="at most DELEGATED_LOCKS_MAX locks of one file",
     is_user_change=False,
 )
 def give_back(parts: StateParts, command: m.ReturnDelegation) -> m.Done:

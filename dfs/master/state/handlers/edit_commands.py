@@ -81,6 +81,7 @@ def _check_time(command: m.AppendExtents | m.Truncate | m.WriteRange) -> None:
     shares=(),
     new_chunks="chunks",
     versions={"path": Effect.APPEND},
+    batch="atomic; at most COMMIT_CHUNKS_MAX extents of one file",
     is_user_change=True,
 )
 def append_extents(parts: StateParts, command: m.AppendExtents) -> m.StatReply:
@@ -183,6 +184,7 @@ def _extend_with_hole(parts: StateParts, command: m.Truncate, resolved: Resolved
     shares=(),
     new_chunks="chunks",
     versions=_range_effects,
+    batch="atomic; at most COMMIT_CHUNKS_MAX extents of one file",
     is_user_change=True,
 )
 def write_range(parts: StateParts, command: m.WriteRange) -> m.StatReply:
@@ -276,6 +278,7 @@ def _concat_effects(_parts: StateParts, _sent: m.Concat, found: m.Concat) -> Eff
     shares=["sources"],
     new_chunks=None,
     versions=_concat_effects,
+    batch="atomic; at most CONCAT_SOURCES_MAX files and LINKED_NAMES_MAX hard links",
     is_user_change=True,
 )
 def concat(parts: StateParts, command: m.Concat) -> m.StatReply:
@@ -321,4 +324,5 @@ def _concat_sources(parts: StateParts, command: m.Concat) -> list[tuple[Resolved
     removed = command.sources if parts.namespace.has_hard_links and not command.keep_sources else ()
     if beyond_link_budget((live_node(parts, path), 0) for path in removed):
         raise too_many_links(command.target)
-    return [existing_file(parts, path, with_aliases=not command.keep_sources) for path in command.sources]
+    with parts.namespace.remembering_directories():
+        return [existing_file(parts, path, with_aliases=not command.keep_sources) for path in command.sources]

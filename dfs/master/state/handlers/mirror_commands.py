@@ -72,6 +72,7 @@ def _shared_files(command: m.ApplyPull) -> Sequence[str]:
     shares=[_shared_files],
     new_chunks="chunks",
     versions=by_handler,
+    batch="at most PULLED_CHANGES_MAX changes, from a node",
     is_user_change=True,
 )
 def apply_pull(parts: StateParts, command: m.ApplyPull) -> m.PullReply:
@@ -127,6 +128,7 @@ def _apply_changes(parts: StateParts, command: m.ApplyPull, stored: Iterator[Pac
     shares=(),
     new_chunks=None,
     versions=by_handler,
+    batch="at most MISSING_SIZE_MAX bytes, which are only stored",
     is_user_change=True,
 )
 def finish_pull(parts: StateParts, command: m.FinishPull) -> m.SnapshotReply:

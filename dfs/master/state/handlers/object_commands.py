@@ -84,13 +84,15 @@ def _with_prunable(deleted: Iterable[str], root_depth: int) -> list[str]:
     shares=["ranges"],
     new_chunks=None,
     versions={"path": Effect.PUT, "removed": Effect.PUT},
+    batch="atomic; at most COMPOSE_RANGES_MAX ranges with COMPOSE_EXTENTS_MAX extents",
     is_user_change=True,
 )
 def compose_file(parts: StateParts, command: m.ComposeFile) -> m.StatReply:
     replication = command.replication or parts.replication
     check_replication(replication)
     mtime_us = modification_us(parts, 0, command.attributes)
-    pieces = _pieces(parts, command.ranges)
+    with parts.namespace.reading():
+        pieces = _pieces(parts, command.ranges)
     resolved = resolve_file(parts, command, command.path, command.version)
     attributes = attributes_at(parts, resolved, replication, command.attributes)
     file_extents.require_room(parts, command.path, None, extent_tree.count_of(pieces))

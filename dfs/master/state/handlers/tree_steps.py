@@ -43,6 +43,7 @@ _CHARACTERS_PER_ENTRY: Final = 64  # of a path in a reply, which the session tab
     shares=["source"],
     new_chunks=None,
     versions=by_handler,
+    batch="a step ends where its budget is spent",
     is_user_change=True,
 )
 def copy_step(parts: StateParts, command: m.CopyStep) -> m.TreeStepReply:

@@ -63,6 +63,7 @@ class _Step(NamedTuple):
     shares=(),
     new_chunks="chunks",
     versions=by_handler,
+    batch="the handler stops where its budget is spent",
     is_user_change=True,
 )
 def write_back(parts: StateParts, command: m.WriteBack, execute: Execute | None = None) -> m.WriteBackReply:

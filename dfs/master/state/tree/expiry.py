@@ -65,14 +65,13 @@ def _expire(namespace: Namespace, number: int, released: ReleaseQueue, now_us: i
 
 def _continue(namespace: Namespace, tree: Expired, budget: int) -> int:
     """Remove more of an expired tree from the inode index; return the budget left, which is positive only when done."""
-    parent_path, parent = "", tree.node.inode
+    seen: dict[str, Node] = {}  # by path; a directory precedes its entries
     for path, node in entries_after(tree.node, tree.after):
         directory, _, name = path.rpartition("/")
-        if directory != parent_path:
-            found = node_below(tree.node, directory.split("/") if directory else ())
-            assert found is not None, "an expired subtree has changed"
-            parent_path, parent = directory, found.inode
-        budget -= _remove_row(namespace, parent, name, node)
+        parent = seen.get(directory) or node_below(tree.node, directory.split("/") if directory else ())
+        assert parent is not None, "an expired subtree has changed"
+        seen[directory], seen[path] = parent, node
+        budget -= _remove_row(namespace, parent.inode, name, node)
         tree.after = path
         if budget <= 0:
             break

@@ -136,6 +136,7 @@ class Namespace:
         self._are_histories_open = False
         self._are_owners_inherited = False
         self._chains: _Chains | None = None  # see `remembering_directories`
+        self._read_chains: _Chains | None = None  # see `reading`
         # Called with the path of each linked subtree that brings directories, its root, and the ancestors created.
         self.on_directories: Callable[[str, Node, int], None] | None = None
         self.has_hard_links = False  # until one exists, batches skip looking for them
@@ -205,7 +206,7 @@ class Namespace:
 
     def look(self, path: str, *, parents: bool = False, with_aliases: bool = False) -> ResolvedPath:
         """Resolve a path for reading."""
-        resolved = self._walk(path, self._split(path), parents, None)
+        resolved = self._walk(path, self._split(path), parents, None, self._read_chains)
         return self._add_aliases(resolved, None) if with_aliases else resolved
 
     def look_former(self, path: str) -> ResolvedPath:
@@ -262,6 +263,15 @@ class Namespace:
             yield
         finally:
             self._chains = None
+
+    @contextmanager
+    def reading(self) -> Iterator[None]:
+        """Enclose lookups between which nothing is resolved for writing, so that they resolve each directory once."""
+        self._read_chains = {}
+        try:
+            yield
+        finally:
+            self._read_chains = None
 
     def _split(self, path: str) -> Sequence[str]:
         if self.index is None:
@@ -321,7 +331,8 @@ class Namespace:
 
     def find(self, path: str) -> Node:
         """Return the node at a path, for reading only; raise `NotFound`, `NotADirectory` or `InvalidName`."""
-        node = None if path.startswith(INODE_MARK) else node_below(self.root, split(path, self.index is not None))
+        must_walk = self._read_chains is not None or path.startswith(INODE_MARK)
+        node = None if must_walk else node_below(self.root, split(path, self.index is not None))
         if node is None:
             node = self.look(path).node  # raises a more specific error if an ancestor is the problem
         if node is None:
@@ -330,7 +341,7 @@ class Namespace:
 
     def node_at(self, path: str) -> Node | None:
         """Return the node at a path from `paths_of`, for reading only. The path may exceed the length limits."""
-        return self._walk(path, components(path), False, None).node
+        return self._walk(path, components(path), False, None, self._read_chains).node
 
     def former_path(self, path: str) -> str:
         """Return the original path of the deleted entry that contains an internal path."""

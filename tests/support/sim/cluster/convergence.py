@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 from collections.abc import Iterable, Iterator
 
+from dfs.client.calls.batches import finished_count, outcomes_of
 from dfs.errors import Conflict, DfsError
 from dfs.master.compaction.survey import Survey
 from dfs.master.state.commands import BALANCE_ASKED
@@ -189,8 +190,11 @@ async def _delete_versions(cluster: SimCluster) -> None:
     for path, version in versions:
         if version.lock.is_held:
             await cluster.change(m.ChangeVersion, path, 1, version.id, is_held=False, bypass=True)
-    if entries := tuple(m.DeletedVersion(path, version_id=it.id) for path, it in versions):
-        await cluster.change(m.DeleteVersions, entries, 1, skip_trash=True, bypass=True)
+    entries = tuple(m.DeletedVersion(path, version_id=it.id) for path, it in versions)
+    while entries:
+        reply = await cluster.change(m.DeleteVersions, entries, 1, skip_trash=True, bypass=True)
+        is_answered = isinstance(reply, m.DeleteVersionsReply)
+        entries = entries[finished_count(outcomes_of(reply, len(entries))) :] if is_answered else ()
 
 
 def _remaining(cluster: SimCluster) -> list[object]:

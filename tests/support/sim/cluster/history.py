@@ -35,6 +35,7 @@ LAYOUTS = (*((*it, "") for it in TOPOLOGIES), *SHARED_MACHINES)
 EVENTS = Events(clients.EVENTS | administration.EVENTS | server_faults.EVENTS | master_faults.EVENTS)
 CHECK_EVERY_S = 20  # between two checks of the invariants of the state
 OLD_EVERY = 10  # one in so many histories begins with the conversion of an old state
+SMALL_BUDGET_EVERY = 4  # in one of so many histories, each batch and step ends after its first entry
 VERSIONED_FIRST = 1_000_000  # seeds from this one on have versioned directories
 VERSIONED_LAYOUTS = [it for it in LAYOUTS if len(it[0]) <= 4]  # more servers cost time, and do not affect versions
 STEP_LIMITS = {  # of which those seeds choose one each
@@ -60,6 +61,8 @@ class History:
             self.cluster.paused.add("backup")
         if self._is_versioned:
             self.cluster.limits |= {name: self.cluster.rng.choice(values) for name, values in STEP_LIMITS.items()}
+        if seed % SMALL_BUDGET_EVERY == SMALL_BUDGET_EVERY - 1:
+            self.cluster.limits["dfs.master.state.budget.WORK_MAX"] = 1
 
     def run(self) -> SimCluster:
         try:
