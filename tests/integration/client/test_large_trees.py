@@ -10,6 +10,7 @@ from dfs.cli.context import Cli
 from dfs.cli.group import cli
 from dfs.client.calls import trees
 from dfs.errors import AlreadyExists, Conflict, InvalidArgument, QuotaExceeded, ReadOnly
+from dfs.master.state import budget
 from dfs.master.state.handlers import content_commands, tree_commands, tree_steps
 from dfs.net import messages as m
 from tests.support.in_process.cluster import MemoryCluster
@@ -164,3 +165,12 @@ def test_replication_of_many_hard_links_is_set_in_steps(client, monkeypatch):
         client.link(f"/tree/flat/{number:02}", f"/links/{number}")
     assert client.set_replication("/links", 1, recursive=True) == 5
     assert [entry.replication for entry in client.list("/tree/flat", limit=6)] == [1, 1, 1, 1, 1, 3]
+
+
+def test_batches_that_the_masters_end_early_are_continued(client, monkeypatch):
+    monkeypatch.setattr(budget, "WORK_MAX", 30)
+    contents = {f"{number}/f": bytes([number]) * 3000 * (number % 3) for number in range(9)}
+    client.put_many({f"/tree/new/{key}": data for key, data in contents.items()}, parents=True)
+    assert {key: b"".join(client.read(f"/tree/new/{key}")) for key in contents} == contents
+    assert list(client.objects("/tree/new").delete_many([*contents, "missing"])) == ["missing"]
+    assert client.stat("/tree/new").file_count == 0

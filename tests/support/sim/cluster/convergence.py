@@ -11,7 +11,8 @@ from dfs.master.state.commands import BALANCE_ASKED
 from dfs.master.state.queries.listings import list_directory
 from dfs.master.state.tree.file_walk import visible_after
 from dfs.net import messages as m
-from dfs.rules.ids import ChunkHandle, allocated_ms, id_text
+from dfs.net.parts import CallId
+from dfs.rules.ids import ChunkHandle, allocated_ms, id_text, new_session_id
 from dfs.rules.partial_names import is_saved_upload
 from tests.support.sim.cluster.cluster import SimCluster
 from tests.support.sim.cluster.disk import WHOLE, Copy, block_pieces
@@ -192,7 +193,8 @@ async def _delete_versions(cluster: SimCluster) -> None:
             await cluster.change(m.ChangeVersion, path, 1, version.id, is_held=False, bypass=True)
     entries = tuple(m.DeletedVersion(path, version_id=it.id) for path, it in versions)
     while entries:
-        reply = await cluster.change(m.DeleteVersions, entries, 1, skip_trash=True, bypass=True)
+        call = CallId(new_session_id(), 1, 1)
+        reply = await cluster.ask(m.DeleteVersions(call, entries, 1, skip_trash=True, bypass=True))
         is_answered = isinstance(reply, m.DeleteVersionsReply)
         entries = entries[finished_count(outcomes_of(reply, len(entries))) :] if is_answered else ()
 
