@@ -25,8 +25,9 @@ handlers are also listed in the `component()` of their class.
 import enum
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, Final, get_args
 
+from msgspec.structs import fields as fields_of
 from msgspec.structs import replace
 
 from dfs.master.state.levels import LEVEL_FIRST
@@ -272,9 +273,15 @@ def _declare(kind: type[m.Message], operation: Operation) -> None:
         raise TypeError(f"the rights of {name} must confine the fields {sorted(found)} to those of the access key")
     if isinstance(operation, Command) and not operation.versions and _REPLACING & {*operation.changes.values()}:
         raise TypeError(f"{name} changes files, so it must declare its effect on their versions")
+    if isinstance(operation, Command) and not operation.batch and issubclass(kind, m.Mutation) and _has_list(kind):
+        raise TypeError(f"{name} has a list, so it must declare with `batch` what bounds its work")
     OPERATIONS[kind] = operation
     if isinstance(operation, Command):
         COMMANDS[kind] = operation
+
+
+def _has_list(kind: type[m.Message]) -> bool:
+    return any(... in get_args(it.type) for it in fields_of(kind))
 
 
 def _named_fields(operation: Operation) -> set[str]:

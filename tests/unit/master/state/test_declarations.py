@@ -62,11 +62,15 @@ def test_attributes_are_in_the_fields_that_the_restrictions_of_a_key_cover() -> 
 
 
 @pytest.mark.parametrize("decorator", [mutation, leader_command, read, request])
-def test_no_property_but_the_level_has_a_default(decorator: Callable[..., Any]) -> None:
+def test_no_property_but_the_level_and_the_batch_has_a_default(decorator: Callable[..., Any]) -> None:
     _, *properties = inspect.signature(decorator).parameters.values()
-    assert {(one.kind, one.default) for one in properties if one.name != "since"} == {
+    assert {(one.kind, one.default) for one in properties if one.name not in ("since", "batch")} == {
         (inspect.Parameter.KEYWORD_ONLY, inspect.Parameter.empty)
     }
+
+
+class Unbounded(m.Mutation, frozen=True, array_like=True):
+    paths: tuple[str, ...]
 
 
 @pytest.mark.parametrize(
@@ -79,6 +83,7 @@ def test_no_property_but_the_level_has_a_default(decorator: Callable[..., Any]) 
         (Undeclared, {"shares": ["source"]}, "does not have"),
         (Undeclared, {"new_chunks": "chunks"}, "does not have"),
         (Undeclared, {"rights": on_root(ANY)}, "must confine"),
+        (Unbounded, {}, "what bounds its work"),
     ],
 )
 def test_inconsistent_declaration_is_refused(kind: type[m.Mutation], wrong: dict[str, Any], text: str) -> None:
