@@ -274,6 +274,22 @@ def test_tls_1_2_is_refused(serving: Serve) -> None:
         context.wrap_socket(sock)
 
 
+@pytest.mark.parametrize(
+    ("allowed", "chosen"),
+    [
+        ("TLS_AES_256_GCM_SHA384:TLS_AES_128_GCM_SHA256", "TLS_AES_128_GCM_SHA256"),
+        ("TLS_AES_256_GCM_SHA384", "TLS_AES_256_GCM_SHA384"),
+    ],
+)
+def test_server_chooses_the_fastest_allowed_suite(allowed: str, chosen: str) -> None:
+    identity = tls.ServerIdentity()
+    identity.context.set_ciphersuites(allowed)
+    tls.prefer_fastest_suite(identity.context)
+    server, client = tls.TlsSession(identity), tls.TlsSession()
+    client.negotiate(server.negotiate(client.negotiate(b"")))
+    assert client._tls.cipher()[0] == chosen
+
+
 # --- access keys
 
 

@@ -23,6 +23,7 @@ from dfs.rules.checksum import Buffer
 from dfs.system.syscalls import memfd_create
 
 RECORD_SIZE: Final = 16 * 1024  # the largest plaintext of one TLS record
+FASTEST_SUITE: Final = "TLS_AES_128_GCM_SHA256"
 # AES-GCM keys are safe for about 362 GiB (RFC 8446, section 5.5), and `ssl` cannot update them.
 RETIRE_SIZE: Final = 256 * 1024**3  # bytes in one direction after which a pooled connection is not reused
 SIZE_MAX: Final = 320 * 1024**3  # bytes sent after which a connection fails
@@ -39,6 +40,13 @@ class TlsFailed(OSError):
 
 def _failed(error: ssl.SSLError) -> TlsFailed:
     return TlsFailed(f"TLS error ({getattr(error, 'reason', None) or type(error).__name__})")
+
+
+def prefer_fastest_suite(context: ssl.SSLContext) -> None:
+    """Make a server choose AES-128-GCM, which costs less than OpenSSL's first choice, if the system's policy has it."""
+    suites = [cipher["name"] for cipher in context.get_ciphers() if cipher["protocol"] == "TLSv1.3"]
+    if FASTEST_SUITE in suites:
+        context.set_ciphersuites(":".join(sorted(suites, key=FASTEST_SUITE.__ne__)))
 
 
 @functools.cache
@@ -71,6 +79,7 @@ class ServerIdentity:
         self.context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self.context.minimum_version = ssl.TLSVersion.TLSv1_3
         self.context.num_tickets = 0
+        prefer_fastest_suite(self.context)
         with os.fdopen(memfd_create("dfs-certificate"), "wb", buffering=0) as file:  # `ssl` loads only from a path
             file.write(key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()))
             file.write(certificate.public_bytes(pem))
