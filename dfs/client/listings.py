@@ -14,13 +14,14 @@ READ_AHEAD_MAX: Final = 200_000  # entries of a tree that is listed at once; thi
 class Listings:
     """Lists directories for a traversal that may skip some of them.
 
-    A whole tree is read ahead only if that is cheaper than a request for each of its expected directories.
+    Whole trees are read ahead, but never at a higher total cost than one request for each expected directory.
     """
 
     def __init__(self, namespace: NamespaceCalls) -> None:
         self._namespace = namespace
         self._due: set[str] = set()  # trees to read when the first of their subdirectories is listed
         self._ahead: dict[str, dict[str, FileStatus]] = {}
+        self._credit = 0  # the entries that may still be read ahead
         self._last_size: int | None = None  # entries in the tree of the last listing; None if it was read ahead
 
     def take(self, path: str) -> Iterator[tuple[str, FileStatus]]:
@@ -39,8 +40,12 @@ class Listings:
 
     def expect(self, path: str, count: int) -> None:
         """Announce that `count` subdirectories of `path`, the directory taken last, will be taken."""
-        size = self._last_size
-        if size is not None and count > 2 and size <= min(READ_AHEAD_MAX, count * ENTRIES_PER_REQUEST):
+        if self._last_size is None or not count:
+            return
+        self._credit += count * ENTRIES_PER_REQUEST
+        cost = self._last_size + 2 * ENTRIES_PER_REQUEST  # `walk` sends two requests
+        if cost <= min(self._credit, READ_AHEAD_MAX):
+            self._credit -= cost
             self._due.add(path)
 
     def discard(self) -> None:

@@ -91,6 +91,14 @@ def test_fsspec_lists_small_directories_in_batches(fs, requests: Counter[str]) -
         assert 0 < requests.total() <= FEW, requests
 
 
+def test_find_lists_small_directories_in_batches(fs, tmp_path: Path, requests: Counter[str]) -> None:
+    for root in ("/t", "/mixed", "/mixed/to-directory/", "/mixed/a/.snapshot", "/"):
+        requests.clear()
+        printed = dfs(fs.client, tmp_path, "find", root)
+        assert 0 < requests.total() <= FEW, requests
+        assert printed == dfs(fs.client, tmp_path, "find", root, "-maxdepth", "600")
+
+
 def test_glob_lists_only_candidates(fs, requests: Counter[str]) -> None:
     assert fs.glob("/t/*07/*") == ["/t/d07/f07"]
     assert requests == {"Stat": 1, "ListDirectory": 2}

@@ -263,6 +263,13 @@ def _walk(
 ) -> Iterator[tuple[Operand, FileStatus, int]]:
     """Yield (operand, status, depth) in pre-order, holding one listing page per level in memory."""
     yield root, status, 0
+    if status.kind is Kind.DIRECTORY and depth_max is None:  # one page then covers many directories
+        with failures.catch():
+            for path, entry in cli.client.walk(root.path):
+                relative = path.removeprefix(root.path).lstrip("/")
+                yield root.child(relative), entry, relative.count("/") + 1
+            cli.client.stat(root.path)  # the walk ends without an error if the root is moved meanwhile
+        return
     stack: list[tuple[Operand, Iterator[FileStatus]]] = []
     if status.kind is Kind.DIRECTORY and depth_max != 0:
         stack.append((root, cli.client.list(root.path)))
@@ -276,5 +283,5 @@ def _walk(
             continue
         child = operand.child(entry.path)
         yield child, entry, len(stack)
-        if entry.kind is Kind.DIRECTORY and (depth_max is None or len(stack) < depth_max):
+        if entry.kind is Kind.DIRECTORY and len(stack) < (depth_max or 0):
             stack.append((child, cli.client.list(child.path)))
