@@ -25,7 +25,6 @@ from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel, Received, expect
 from dfs.net.parts import LinkSample, ReplicaReport
 from dfs.net.security.auth import ClusterKey
-from dfs.net.security.caller import NODE
 from dfs.rules.checksum import CRC_SIZE, Buffer, block_count
 from dfs.rules.ids import ChunkHandle, ServerId, id_text
 from dfs.runtime.clock import NOW, Deadline
@@ -68,8 +67,9 @@ class Upstream:
         self.timeout_s = _sender_timeout_s(opening)
         self.stall_s = STALL_MAX_S
         self.peer = channel.address
-        # The page cache lets a plaintext read copy nothing. With TLS, a direct read is as cheap as a cached one.
-        self.may_bypass_cache = channel.is_encrypted or channel.caller != NODE
+        # A reader is likely to connect as the writer did. With TLS, a direct read is nearly as fast as a cached one.
+        # Without it, the page cache more than doubles the speed, through sendfile or a local descriptor.
+        self.may_bypass_cache = channel.is_encrypted
         self.unread = opening.payload_size  # payload bytes of the current message not yet read
         self._channel = channel
         self._message = opening  # whose payload is next

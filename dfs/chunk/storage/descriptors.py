@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from dfs.chunk.storage.layout import Footer
-from dfs.rules.checksum import EdgeChecksumCache
+from dfs.rules.checksum import BLOCK_SIZE, EdgeChecksumCache
 
 FD_CACHE_MAX = 256  # open replicas; each 64 MiB replica holds 4 KiB of checksums in memory
 
@@ -49,6 +49,15 @@ class OpenReplica(OpenFile):
         self.unread_size = 0  # bytes left of the first read of a replica that was written with direct I/O
         self.data: bytes | None = None
         self.edges: EdgeChecksumCache | None = EdgeChecksumCache(footer.length, footer.checksums)
+
+    def defer_hand_over(self) -> bool:
+        """Return whether a local client must read through the server, because this is the replica's first read.
+
+        The client's lookups in the page cache would start readahead, which is slower than a direct read. Each call
+        counts as the read of a block, so that small reads also get the descriptor eventually.
+        """
+        self.unread_size -= BLOCK_SIZE
+        return self.unread_size > 0
 
     def __enter__(self) -> OpenReplica:
         return self
