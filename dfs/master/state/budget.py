@@ -17,7 +17,7 @@ from dfs.rules.feature_level import LEVEL_WORK_BUDGET
 WORK_MAX = work.WORK_MAX
 LINKED_NAMES_MAX: Final = 4_000  # hard links that one command updates
 _EXTENT_WORK: Final = 2
-_XATTR_WORK: Final = 1
+XATTR_WORK: Final = 2
 
 
 class Budget:
@@ -39,7 +39,7 @@ def work_at(path: str, node: Node | None = None) -> int:
     """Return the work of changing the entry at a full path. `node` is what is there, or is being put there."""
     total = work.path_work(path)
     if node is not None:
-        total += _XATTR_WORK * len(node.attributes.xattrs)
+        total += XATTR_WORK * len(node.attributes.xattrs)
     if isinstance(node, File):
         return (total + _EXTENT_WORK * extents.weight(node.extents)) * node.link_count
     return total

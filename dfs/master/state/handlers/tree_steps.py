@@ -192,7 +192,7 @@ def _fitting(
             return batch, True
         batch.append((path, node))
         left -= cost(path, node) if isinstance(node, File) else 1
-        budget.spend(work_at(join(root, path)))
+        budget.spend(work_at(join(root, path), node))
     return batch, False
 
 

@@ -48,6 +48,8 @@ def _fitting_count(parts: StateParts, entries: Sequence[Any]) -> int:
     for count, entry in enumerate(entries, 1):
         path = entry.path[:PATH_SIZE_MAX]  # it may be invalid
         work.add(path, is_versioned=parts.versioned.above(path) is not None)
+        if (attributes := getattr(entry, "attributes", None)) is not None:
+            work.total += budget.XATTR_WORK * len(attributes.xattrs)
         # Beyond their limit, the handlers update no other names, but each may have to keep a version.
         if namespace.has_hard_links and (link_count < budget.LINKED_NAMES_MAX or parts.versioned):
             node = node_below(namespace.root, path.split("/")[1:])
