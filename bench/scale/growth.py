@@ -2,7 +2,7 @@
 
 Two clusters, each with one master and one chunk server, hold the same trees at the two sizes. "Client" is the CPU time
 of this process and of the gateway, dashboard or mount. Commands run in this process, because their start-up time would
-hide the growth. A job whose ratio is too high is repeated, and the lowest times count. The exit code is 1 if a ratio
+hide the growth. A job whose ratio is a bit high is repeated, and the lowest times count. The exit code is 1 if a ratio
 stays above 12.
 """
 
@@ -308,14 +308,15 @@ def compare(job: Job, sites: list[Site], fronts: list[Any]) -> bool:
                 print(f"| {job.interface} | `{job.title}` | {site.sizes[job.shape]} {job.shape} | FAILED: {error!r} |")
                 return False
         columns = [(small, large, large / max(small, FLOOR_S)) for small, large in zip(*lowest, strict=True)]
-        if is_met := all(ratio <= RATIO_MAX for _, _, ratio in columns):
+        highest = max(ratio for _, _, ratio in columns)
+        if not RATIO_MAX < highest < 2 * RATIO_MAX:  # noise does not explain a higher ratio
             break
     cells = " | ".join(
         f"{small:.3f} | {large:.3f} | {ratio:.1f}{'' if ratio <= RATIO_MAX else ' MISSED'}"
         for small, large, ratio in columns
     )
     print(f"| {job.interface} | `{job.title}` | {sites[0].sizes[job.shape]} {job.shape} | {cells} |", flush=True)
-    return is_met
+    return highest <= RATIO_MAX
 
 
 def unlisted_commands() -> set[str]:

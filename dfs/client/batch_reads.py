@@ -178,12 +178,7 @@ class ManyFetcher:
     def _fetch_alone(self, path: str) -> None:
         target = self.local[path]
         try:
-            try:
-                with self.unresponsive.guard(path, self.holders.get(path, NO_SERVERS)):
-                    self.get(path, target)
-            except IsADirectory as error:
-                if error.filename == str(target):  # the local target is the directory, not the source
-                    raise
+            if path in self.directory_modes or not self._get_file(path, target):
                 make_local_directory(target, self.directory_modes.get(path, stat.S_IRWXU))
         except DfsError as error:
             self.errors.append(error)
@@ -192,6 +187,17 @@ class ManyFetcher:
             self.errors.append(local_error(error, "make", target))
             return
         self._report_fetched(path)
+
+    def _get_file(self, path: str, target: Path) -> bool:
+        """Download a file. Return False if `path` is a directory."""
+        try:
+            with self.unresponsive.guard(path, self.holders.get(path, NO_SERVERS)):
+                self.get(path, target)
+        except IsADirectory as error:
+            if error.filename == str(target):  # the local target is the directory, not the source
+                raise
+            return False
+        return True
 
     def _report_fetched(self, path: str) -> None:
         if self.fetched is not None:

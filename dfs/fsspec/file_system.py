@@ -28,6 +28,7 @@ from fsspec.utils import isfilelike, stringify_path, tokenize
 
 from dfs import paths
 from dfs.client import DfsClient, FileStatus, Kind
+from dfs.client.batch_reads import located_pages
 from dfs.client.calls.attributes import as_copy, mode_of_source
 from dfs.client.links import is_link_to
 from dfs.client.listings import Listings
@@ -726,8 +727,13 @@ class DfsFileSystem(AbstractFileSystem):
         If the local disk cannot store some names, the first of these errors is raised after the rest is downloaded.
         """
         pairs, errors = plan_get(self, rpath, lpath, recursive=recursive, maxdepth=maxdepth)
-        for remote, local in parent_pairs(pairs, rpath, maxdepth) if recursive else ():
-            if not os.path.lexists(local) and (status := self._status(remote)) and is_private(status.mode):
+        parents = list(parent_pairs(pairs, rpath, maxdepth)) if recursive else []
+        pages = located_pages(self.client._locate_files, dict(parents))
+        located = {file.path: file for _, page in pages for file in page.files if not file.link}
+        for remote, local in parents:
+            if os.path.lexists(local):
+                continue
+            if (status := located.get(remote) or self._status(remote)) and is_private(status.mode):
                 make_local_directory(Path(local), status.mode, parents=True)
         self._get_pairs(pairs, callback)
         raise_skipped(errors)

@@ -91,6 +91,12 @@ def test_fsspec_lists_small_directories_in_batches(fs, requests: Counter[str]) -
         assert 0 < requests.total() <= FEW, requests
 
 
+def test_fsspec_get_sends_no_request_for_each_directory(fs, tmp_path: Path, requests: Counter[str]) -> None:
+    fs.get("/t", str(tmp_path / "t"), recursive=True)
+    assert 0 < requests.total() <= 2 * FEW, requests
+    assert {it: (tmp_path / it[1:]).read_bytes() for it in FILES} == FILES
+
+
 def test_find_lists_small_directories_in_batches(fs, tmp_path: Path, requests: Counter[str]) -> None:
     for root in ("/t", "/mixed", "/mixed/to-directory/", "/mixed/a/.snapshot", "/"):
         requests.clear()
