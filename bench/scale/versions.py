@@ -7,12 +7,6 @@ Results for objects of 4 KiB (medians of 1,000): versioning takes a PUT of a new
 over a key from 6.48 to 6.87 ms. With 10 and 100,000 versions of a key, a PUT takes 5.68 and 5.61 ms, a GET 1.29
 and 1.22 ms, and a page of 10 versions 3.01 and 2.74 ms. Memory is measured by tracemalloc, with a lock and S3 metadata
 but without the records of the chunks.
-
-Results of `--sweeps 200000`, on two cores of a Xeon at 2 GHz, with a request for another directory every 20 ms: no
-request failed, and the longest took 0.2 s. During the move, the deletion and the expiry of their versions (1,220 s),
-the median `stat` took 1.3, 1.1 and 1.1 times as long as before, and its 99th percentile 10.5, 12.5 and 4.3 times. For
-`put`, the factors are 1.3, 1.2 and 1.0, and 3.0, 2.5 and 1.3. Requests for the directory itself wait, so the masters
-handle up to 50,000 entries without pauses. That is several times as fast per file, but delays other requests more.
 """
 
 import argparse

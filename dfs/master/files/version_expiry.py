@@ -10,9 +10,12 @@ from dfs.master.component import Component
 from dfs.master.files.pacing import Pacer
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
+from dfs.master.state import budget
 from dfs.master.state.commands import ExpireVersions
 from dfs.master.state.tree.nodes import Directory
 from dfs.master.state.versions.expiry import ExpiryScan
+from dfs.paths import join
+from dfs.rules.work import BatchWork
 from dfs.runtime.log import get_logger
 
 STEP_MAX: Final = 200  # names and versions examined at a time; the paths of all fit in one command
@@ -43,10 +46,10 @@ class VersionExpiryTask:
         self._rests -= Counter(self._rests.keys() - scanned)
         self._scans += [ExpiryScan(root) for root in sorted(due) if self._expires(root)]
         self._rests.update({scan.root: REST_FACTOR for scan in self._scans if self._is_settled(scan.root)})
-        budget = STEPS_MAX * STEP_MAX
-        while budget > 0 and any(self._is_settled(scan.root) for scan in self._scans):
+        left = STEPS_MAX * STEP_MAX
+        while left > 0 and any(self._is_settled(scan.root) for scan in self._scans):
             async with self._pacer.step(STEP_MAX) as limit:
-                budget -= limit
+                left -= limit
                 self._scans.rotate(-1)
                 if self._is_settled(self._scans[-1].root) and not await self._step(self._scans[-1], limit):
                     self._scans.pop()
@@ -72,10 +75,15 @@ class VersionExpiryTask:
         if not isinstance(directory, Directory) or not self._expires(scan.root):
             return False
         # The wall clock, because the calendar time stays in the future after a clock was wrong.
-        seen = list(islice(scan.advance(directory, self._leadership.clock.wall_ms()), limit))
+        seen, work = [], BatchWork()
+        for entry in islice(scan.advance(directory, self._leadership.clock.wall_ms()), limit):
+            seen.append(entry)
+            work.add(join(scan.root, scan.relative), is_versioned=True)
+            if work.total >= budget.WORK_MAX:
+                break
         if expired := tuple(filter(None, seen)):
             command = ExpireVersions(scan.root, parts.keeper.settings(scan.root), expired)
             with suppress(Conflict, Overloaded):  # the next scan decides again
                 await self._leadership.propose_or_raise(command)
                 self._expired[scan.root] += len(expired)
-        return len(seen) == limit
+        return len(seen) == limit or work.total >= budget.WORK_MAX

@@ -118,7 +118,7 @@ class SweepQueue(deque[Sweep]):
         names, ahead = _names(relative), self.ahead.get((sweep.inode, sweep.has_left), {})
         ancestry = (*_ancestry(relative.rpartition("/")[0]), relative) if ahead and relative else ()
         for depth, cursor in enumerate((sweep.after, *map(ahead.get, ancestry))):
-            if cursor is not None:
+            if cursor or (cursor is not None and depth == len(names)):
                 rest, passed = names[depth:], cursor.split("/")
                 if cursor == _ENDED or (rest <= passed and (is_shallow or rest != passed[: len(rest)])):
                     return True

@@ -4,12 +4,13 @@ Invariant: at any time that no UNRECORDED or LOST span covers, the versions, tim
 Whatever discards a version or a record therefore leaves a span. Nothing is recorded before `LEVEL_TIMELINES`.
 """
 
+from itertools import accumulate
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from dfs.master.state.tree.detached import components
-from dfs.master.state.tree.namespace import Namespace
+from dfs.master.state.tree.namespace import Namespace, ResolvedPath
 from dfs.master.state.tree.nodes import Directory, File, node_below
 from dfs.master.state.versions import spans
 from dfs.master.state.versions.history import Name, as_regular, stamp_in
@@ -69,7 +70,7 @@ class Timelines(NamedTuple):
             return stamp._replace(time_us=max(1, min(stamp.time_us, self.began_us(root))))
         return stamp
 
-    def _add(self, path: str, span: Span, *, creates: bool) -> None:
+    def _add(self, path: str, span: Span, *, creates: bool, place: ResolvedPath | None = None) -> None:
         """Add a span to the timeline of a name. Unless it `creates` a missing one, an ancestor gets a gap instead."""
         if (root := self._root(path)) is None or span.since_us >= span.until_us:
             return
@@ -77,7 +78,7 @@ class Timelines(NamedTuple):
         is_suspended = settings_of(history).state is VersioningState.SUSPENDED
         if is_suspended and spans.unrecorded_in(history.attributes)[-1].covers(span.since_us):
             return
-        place = self.namespace.force(self.roots.in_history(path), parents=True)
+        place = place or self.namespace.force(self.roots.in_history(path), parents=True)
         if place.node is None and creates:
             self.namespace.link(place, Directory(0, self.now_us, self.now_us), self.now_us)
         elif place.node is None:
@@ -157,12 +158,20 @@ class Timelines(NamedTuple):
 
     def prune(self, path: str, before_us: int = 0) -> None:
         """Remove a name and its ancestors from the history while they are `is_prunable`. Their spans become gaps."""
-        namespace, place = self.namespace, self.roots.in_history(path)
-        while basename(place) != HISTORY and is_prunable(self._name(path), before_us, namespace.has_timelines):
-            namespace.sharing.release(removed := namespace.unlink(namespace.force(place), self.now_us))
+        namespace, place, has_timelines = self.namespace, self.roots.in_history(path), self.namespace.has_timelines
+        names = list(accumulate(components(path), lambda above, name: above.below((name,)), initial=self._name("/")))
+        if basename(place) == HISTORY or not is_prunable(names[-1], before_us, has_timelines):
+            return
+        resolved = namespace.force(place)  # only once, because resolving each ancestor takes quadratic time
+        while True:
+            namespace.sharing.release(removed := namespace.unlink(resolved, self.now_us))
             if timeline := timeline_in(removed.attributes):
-                self._add(path, spans.merged(timeline, PastKind.LOST), creates=False)
-            path, place = parent(path), parent(place)
+                self._add(path, spans.merged(timeline, PastKind.LOST), creates=False, place=resolved)
+            path, place, (*chain, past) = parent(path), parent(place), resolved.chain
+            names.pop()
+            if basename(place) == HISTORY or not is_prunable(Name(names[-1].live, past), before_us, has_timelines):
+                return
+            resolved = ResolvedPath(place, chain, (), basename(place), past)
 
 
 def _lost(file: Attributes, until_us: int) -> Span:
