@@ -11,6 +11,7 @@ from dfs.errors import AccessDenied, AlreadyExists, NotFound, QuotaExceeded
 from dfs.master.state import budget
 from dfs.net import messages as m
 from dfs.net.parts import Kind, TrashEntry
+from dfs.rules import work
 from dfs.rules.feature_level import LEVEL, LEVEL_PREVIOUS
 from dfs.testing.memory_client import MemoryClient
 from tests.support.in_process.cluster import MemoryCluster
@@ -55,7 +56,7 @@ def test_entries_are_restored_in_batches_with_their_versions(tmp_path, monkeypat
         for number in range(12):
             put_and_delete(client, f"/d/{number}")
         client.put(b"live", "/d/5")
-        monkeypatch.setattr(budget, "WORK_MAX", 16 * budget.ENTRY_WORK)
+        monkeypatch.setattr(budget, "WORK_MAX", 16 * work.ENTRY_WORK)
         sent, restored, change = Counter(), [], client._change
         monkeypatch.setattr(client, "_change", lambda build, reply: sent.update([reply]) or change(build, reply))
         client.undelete("/d", on_entry=restored.append, below=False)

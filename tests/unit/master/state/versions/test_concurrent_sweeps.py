@@ -19,6 +19,7 @@ from dfs.master.state.versions.spans import origin_in, timeline_in
 from dfs.net import messages as m
 from dfs.net.parts import CallId, NewAttributes
 from dfs.net.stamps import HISTORY, HISTORY_MARK, LockMode, stored_stamp
+from dfs.rules import work
 from dfs.rules.feature_level import LEVEL, LEVEL_PREVIOUS
 from tests.support.in_process.single_master import SESSION
 from tests.support.in_process.versioned_master import SUSPENDED, VersionedMaster
@@ -195,6 +196,6 @@ def test_at_the_previous_level_requests_wait_for_the_end(monkeypatch):
 def test_a_step_counts_the_depth_of_its_entries(monkeypatch):
     master = moved(monkeypatch, directory="/v/old" + "/d" * 30)
     monkeypatch.setattr(sweeps, "STEP_MAX", 200)
-    monkeypatch.setattr(budget, "WORK_MAX", 20 * 5 * budget.ENTRY_WORK)
+    monkeypatch.setattr(budget, "WORK_MAX", 20 * 5 * work.ENTRY_WORK)
     master.apply(ContinueSweep(0, 200))
     assert master.state.parts.sweeps[0].after.count("/") < 20
