@@ -20,8 +20,8 @@ from dfs.master.raft_state import MasterState
 from dfs.master.servers.view import ClusterView, Liveness, ServerView, replaced_servers, room_of, why_ineligible
 from dfs.master.state.content.extents import HOLE
 from dfs.master.state.content.inline import MEMORY_MAX
-from dfs.master.state.queries.files import LOOKUPS_MAX, content_below, contents_of
-from dfs.master.state.queries.listings import stat_path
+from dfs.master.state.queries.files import content_below, contents_of
+from dfs.master.state.queries.listings import limit_by_depth, stat_path
 from dfs.master.state.reply_budget import ReplyBudget
 from dfs.master.state.tree.nodes import Directory, Node
 from dfs.master.state.tree.tails import TailRecord
@@ -248,8 +248,7 @@ class ChunkLocator:
                 f"a request must name between 1 and {m.LOCATE_FILES_MAX} files, got {len(message.paths)}"
             )
         found = contents_of(self._state.parts, message.paths)
-        depth = max(path.count("/") for path in message.paths)
-        return self._located(found, LOOKUPS_MAX // (depth + 1) or 1, has_heartbeats=has_heartbeats)
+        return self._located(found, limit_by_depth(m.LOCATE_FILES_MAX, message.paths), has_heartbeats=has_heartbeats)
 
     def _located(
         self, found: Iterable[tuple[str, Node, tuple[Extent, ...] | None]], limit: int, *, has_heartbeats: bool

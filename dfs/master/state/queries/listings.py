@@ -1,5 +1,8 @@
 """The status of a path, and the listings of directories, the trash, snapshots and quotas."""
 
+from bisect import bisect_right
+from collections.abc import Iterable
+
 from dfs import errors, paths
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.directory_walk import directories_page
@@ -73,7 +76,7 @@ def search_snapshots(parts: StateParts, query: m.ListSnapshots) -> m.ListSnapsho
         return m.ListSnapshotsReply((), has_more=False)
     roots, _ = snapshot_dir.content.entries.page(query.after_name, m.SNAPSHOTS_PAGE_MAX + 1)
     found = ((parts.snapshots.status(query.path, name), status_below(root, names)) for name, root in roots)
-    page, has_more = first_page(found, max(1, min(m.SNAPSHOTS_PAGE_MAX, LOOKUPS_MAX // (len(names) + 1))))
+    page, has_more = first_page(found, limit_by_depth(m.SNAPSHOTS_PAGE_MAX, [query.inner]))
     return m.ListSnapshotsReply(tuple(entry for entry, _ in page), has_more, tuple(status for _, status in page))
 
 
@@ -83,14 +86,21 @@ def list_quotas(
     """Return a page of the quotas at or below `path` (at or above if `is_effective`), and whether more follow."""
     parts.find(path)
     known = parts.quotas.paths_above(path) if is_effective else parts.quotas.paths_below(path)
+    known = known[bisect_right(known, after) :]
     found = (
         quotas.status(directory, parts.quotas[directory], node)
         for directory in known
-        if directory > after and isinstance(node := parts.namespace.find(directory), Directory)
+        if isinstance(node := parts.namespace.find(directory), Directory)
     )
     if is_effective:  # writers read only the first page, and a path has too few ancestors to fill a frame
         return tuple(found), False
-    return first_page(found, m.QUOTAS_PAGE_MAX)
+    return first_page(found, limit_by_depth(m.QUOTAS_PAGE_MAX, known[: m.QUOTAS_PAGE_MAX]))
+
+
+def limit_by_depth(limit: int, looked_up: Iterable[str]) -> int:
+    """Lower the size of a page whose entries each need a lookup of one of these paths."""
+    depth = max((path.count("/") for path in looked_up), default=0)
+    return max(1, min(limit, LOOKUPS_MAX // (depth + 1)))
 
 
 def stat_path(parts: StateParts, path: str, *, with_xattrs: bool = False) -> FileStatus:
