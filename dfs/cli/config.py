@@ -25,7 +25,7 @@ DESCRIPTIONS: Final = {
     "key_file": "the access key to use, as set by `dfs login`; takes precedence over config",
     "replication": "replication factor of new files; 0 for the cluster's default",
     "timeout_s": "request timeout in seconds",
-    "local_reads": "yes or no: read chunk files directly from chunk servers on this machine",
+    "local_reads": "yes or no: bypass the network for chunk servers on this machine",
     "hedged_reads": "yes or no: ask a second replica when the first is slow",
     "rack": "the rack of this machine; replicas in it are read first",
     "proxy": "socks5://HOST:PORT: reach the cluster through this proxy, such as `ssh -D`",

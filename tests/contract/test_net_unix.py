@@ -36,6 +36,7 @@ from dfs.net.security.port import check_key_connections
 from dfs.rules.ids import new_chunk_handle, new_server_id
 from dfs.runtime.clock import Deadline
 from dfs.system import boot
+from dfs.system.sockets import SO_PASSRIGHTS
 from tests.support.recording_relay import RecordingRelay
 
 pytestmark = pytest.mark.long
@@ -232,6 +233,7 @@ def test_owner_of_the_name_without_the_credential_gets_no_request(key: ClusterKe
     assert (len(served.requests), deceived.requests) == (1, [])
 
 
+@pytest.mark.guarantee("Handshakes cannot be relayed")
 @both_keys
 @pytest.mark.parametrize("is_port", [True, False], ids=["port", "local socket"])
 def test_relay_to_a_server_that_starts_later_is_detected(key: ClusterKey, is_port: bool) -> None:
@@ -252,6 +254,7 @@ def test_relay_to_a_server_that_starts_later_is_detected(key: ClusterKey, is_por
             dialling.result()
 
 
+@pytest.mark.guarantee("Handshakes cannot be relayed")
 @both_keys
 def test_relay_to_another_network_namespace_is_detected(key: ClusterKey, elsewhere: ThreadPoolExecutor) -> None:
     """The relay can copy both socket names, because each namespace has its own."""
@@ -346,7 +349,17 @@ def test_chunk_server_checks_tokens_and_passes_no_descriptor(tmp_path: Path) -> 
                 assert len(texts) == 1
 
 
-# --- the socket that passes descriptors
+# --- file descriptors
+
+
+def test_descriptor_cannot_be_sent_to_the_socket_of_a_port() -> None:
+    with serving(DualListener(new_port())) as served, connected_to(port_name(served.address)) as sock:
+        try:
+            sock.getsockopt(socket.SOL_SOCKET, SO_PASSRIGHTS)
+        except OSError:
+            pytest.skip("refusing descriptors needs Linux 6.16")
+        with pytest.raises(PermissionError):
+            socket.send_fds(sock, [b"D"], [0])
 
 
 def test_local_socket_refuses_access_keys() -> None:

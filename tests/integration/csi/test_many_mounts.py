@@ -20,6 +20,7 @@ from dfs.csi.node_key import key_text
 from dfs.mount import feed
 from dfs.mount.fuse import protocol as k
 from dfs.mount.remote import lease
+from dfs.net.blocking.unix_stream import port_name
 from dfs.runtime.descriptor_limit import raise_descriptor_limit
 from dfs.testing.cluster import ClusterUnderTest
 from tests.support.credentials import key_access
@@ -81,10 +82,13 @@ def in_each_process(cluster: ClusterUnderTest) -> Iterator[Callable[..., list[An
 
 
 def connection_count(address: str) -> int:
-    """Return the number of established connections to an IPv4 port of this machine."""
+    """Return the number of established connections to an IPv4 port of this machine, and to its Unix socket."""
     port = f":{int(address.rpartition(':')[2]):04X}"
     rows = (line.split() for line in Path("/proc/net/tcp").read_text().splitlines())
-    return len({remote for _, local, remote, state, *_ in rows if local.endswith(port) and state == "01"})
+    tcp = {remote for _, local, remote, state, *_ in rows if local.endswith(port) and state == "01"}
+    name = port_name(address).replace("\0", "@")
+    unix = (line.split() for line in Path("/proc/net/unix").read_text(errors="replace").splitlines())
+    return len(tcp) + sum(row[-1] == name and row[5] == "03" for row in unix)
 
 
 @pytest.mark.timeout(900)
