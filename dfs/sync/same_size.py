@@ -1,5 +1,6 @@
 """The steps of a sync for a file whose size is equal on both sides: compare the content, and copy only the time."""
 
+import io
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -42,7 +43,7 @@ def _has_same_data(stored: DfsFile, file: BinaryIO, local_holes: list[range]) ->
             length = min(PIECE_SIZE, data.stop - offset)
             if file.read(length) != stored.read_at(offset, length):
                 return False
-    return file.seek(0, os.SEEK_END) == stored.size
+    return file.seek(0, io.SEEK_END) == stored.size
 
 
 def _stored_holes(stored: DfsFile, ranges: list[range]) -> Iterator[range]:
