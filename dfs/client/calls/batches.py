@@ -24,7 +24,7 @@ def in_batches[EntryT: m.DeletedEntry](
     while len(results) < len(entries):
         work, batch = BatchWork(), list[EntryT]()
         for entry in entries[len(results) : len(results) + m.DELETE_ENTRIES_MAX]:
-            if work.total >= WORK_MAX:
+            if work.total >= WORK_MAX // 2:  # a delete takes twice as long as a put
                 break
             work.add(entry.path, is_versioned=True)
             batch.append(entry)

@@ -6,7 +6,6 @@ change only with a new feature level.
 """
 
 import math
-from collections.abc import Iterable
 from typing import Final
 
 from dfs.master.state.content import extents
@@ -43,13 +42,3 @@ def work_at(path: str, node: Node | None = None) -> int:
     if isinstance(node, File):
         return (total + _EXTENT_WORK * extents.weight(node.extents)) * node.link_count
     return total
-
-
-def fitting_count(works: Iterable[int]) -> int:
-    """Return how many of these entries one command handles. `works` is consumed no further."""
-    budget, count = Budget(), 0
-    for count, units in enumerate(works, 1):  # noqa: B007
-        budget.spend(units)
-        if budget.is_spent:
-            break
-    return count
