@@ -1,0 +1,131 @@
+"""Link checks stay within their bound over hours of virtual time, and still find a bad link and its recovery."""
+
+from collections.abc import Callable
+
+import pytest
+
+from dfs.chunk.link_meter import SAMPLE_S, is_sample, speed_of
+from dfs.chunk.replication.link_checks import MESSAGE_SIZE_MIN, PACKET_COUNT, PACKET_SIZE
+from dfs.config import MIB
+from dfs.master.servers.links import CHECK_OVERHEAD_SIZE, Links
+from dfs.master.servers.suspects import Leaders, Verdict, Vitals, judge
+from dfs.net.parts import LinkSample
+from dfs.rules.protection import Location
+from dfs.system.network_counters import Sent
+
+MBIT, HOUR_S = 125_000, 3600
+
+
+class Network:
+    """Machines whose links have the speed and loss of their worse end. A check is reported two heartbeats later."""
+
+    def __init__(self, mbit: int, write_rate: int, names: str = "abc") -> None:
+        self.speeds, self.losses = dict.fromkeys(names, mbit * MBIT), dict.fromkeys(names, 0)
+        self.write_rate, self.transfer_speed = write_rate, lambda _: 0  # of the real transfers between two machines
+        self.links, self.verdict, self.now_s, self.written_size = Links(1.0), Verdict(), 0, 0
+        self.sent_sizes: list[int] = []  # by second
+        self._running: list[tuple[int, str, str, LinkSample]] = []
+
+    def speed(self, ends: str) -> int:
+        return min(map(self.speeds.get, ends))
+
+    def _check(self, ends: str) -> LinkSample:
+        packets_size, size = PACKET_COUNT * PACKET_SIZE, MESSAGE_SIZE_MIN
+        while size < SAMPLE_S * self.speed(ends):
+            size = 2 * size + MESSAGE_SIZE_MIN
+        size = min(size, self.links.check_size - packets_size)
+        sent, loss = Sent(size, size / self.speed(ends)), max(map(self.losses.get, ends))
+        return LinkSample("", speed_of(sent), 100, loss, True, not is_sample(sent), packets_size + size)
+
+    def step(self) -> None:
+        self.now_s, self.written_size = self.now_s + 1, self.written_size + self.write_rate
+        for at_s, one, other, sample in self._running:
+            if at_s == self.now_s:
+                self.links.record(one, other, sample, self.now_s)
+        self._running = [it for it in self._running if it[0] > self.now_s]
+        for ends in "ab", "bc", "ca":
+            if speed := self.transfer_speed(ends):
+                self.links.record(*ends, LinkSample("", speed, 1000), self.now_s)
+        self.links.expire(self.now_s)
+        servers = [Vitals(Location(it.encode(), it, it), 10, 0, 0) for it in self.speeds]
+        self.verdict = judge(servers, self.links, self.now_s, self.verdict, Leaders())
+        due = self.links.due_checks([*self.speeds], self.written_size, self.now_s)
+        checks = [(self.now_s + 2, one, other, self._check(one + other)) for one in due for other in due[one]]
+        self._running += checks
+        self.sent_sizes.append(sum(it[-1].size + CHECK_OVERHEAD_SIZE for it in checks))
+
+    def suspects_over(self, seconds: int) -> list[str]:
+        """Let the time pass, and return each state that the verdict was in."""
+        states: list[str] = []
+        for _ in range(seconds):
+            self.step()
+            if [state := b"".join(sorted(self.verdict.suspects)).decode()] != states[-1:]:
+                states.append(state)
+        return states
+
+
+def slow(network: Network, factor: int = 10) -> None:
+    network.speeds["b"] //= factor
+
+
+def lossy(network: Network) -> None:
+    network.losses["b"] = 5
+
+
+def throttled_client(network: Network) -> None:
+    network.transfer_speed = lambda _: MBIT
+
+
+@pytest.mark.parametrize(
+    ("mbit", "write_rate", "condition"),
+    [
+        (10_000, 0, lambda _: None),
+        (10_000, 50_000, throttled_client),
+        (100, 0, lambda it: slow(it, 3.5)),
+        (100, 1000, slow),
+    ],
+)
+def test_checks_of_an_hour_are_bounded(mbit: int, write_rate: int, condition: Callable[[Network], None]) -> None:
+    network = Network(mbit, write_rate)
+    condition(network)
+    network.suspects_over(HOUR_S)
+    assert 10 * MIB < sum(network.sent_sizes) <= 3 * 9 * MIB + network.written_size / 10
+
+
+def test_credit_for_writes_is_not_spent_long_after_them() -> None:
+    network = Network(10_000, 1000 * MIB)
+    network.suspects_over(10)
+    network.write_rate = 0
+    network.now_s += HOUR_S  # an idle cluster orders no checks, and so spends nothing
+    throttled_client(network)
+    network.suspects_over(600)
+    assert 0 < sum(network.sent_sizes[-600:]) < 3 * 7 * MIB
+
+
+@pytest.mark.parametrize("fault", [slow, lossy])
+@pytest.mark.parametrize(("mbit", "write_rate"), [(100, MIB), (1000, 2 * MIB), (10_000, 20 * MIB)])
+def test_bad_link_is_named_and_cleared_under_load(mbit: int, write_rate: int, fault: Callable[[Network], None]) -> None:
+    network = Network(mbit, write_rate)
+    network.transfer_speed = lambda ends: network.speed(ends) if network.now_s % 4 == 0 else 0
+    assert network.suspects_over(120) == [""]
+    fault(network)
+    assert network.suspects_over(30) == ["", "b"]
+    assert network.suspects_over(200) == ["b"]
+    network.speeds["b"], network.losses["b"] = mbit * MBIT, 0
+    assert network.suspects_over(60 if fault is slow else 180) == ["b", ""]
+
+
+@pytest.mark.parametrize("names", ["abc", "abcde"])
+def test_bad_link_is_named_and_cleared_without_writes(names: str) -> None:
+    network = Network(10_000, 0, names)
+    assert network.suspects_over(60) == [""]
+    slow(network, 1000)
+    assert network.suspects_over(1800) == ["", "b"]
+    network.speeds["b"] = 10_000 * MBIT
+    assert network.suspects_over(1800) == ["b", ""]
+
+
+def test_check_that_reaches_its_size_limit_does_not_count_against_a_link() -> None:
+    network = Network(10_000, 0)
+    network.transfer_speed = lambda ends: {"ab": network.speed(ends), "bc": MBIT, "ca": MBIT}[ends]
+    assert network.suspects_over(300) == [""]
