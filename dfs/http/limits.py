@@ -1,6 +1,7 @@
 """The limits of the HTTP server, and the connection protocol that enforces those which uvicorn lacks."""
 
 import asyncio
+import math
 import socket
 import struct
 import sys
@@ -10,11 +11,13 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from dfs.http.protocol import StrictProtocol
+from dfs.runtime.idle_queue import IdleQueue
 
 # Bytes per timeout that keep a connection open. The documented limit is four times as much, because a client's kernel
 # acknowledges data in steps, not as the program reads it.
 PROGRESS_SIZE: Final = 64 * 1024
 FLUSH_POLL_S: Final = 0.1  # between the checks of a TLS connection that is closed once its data is sent
+_IDLE_QUEUE: Final = "dfs.idle_queue"
 _TCP_INFO: Final = struct.Struct("=120xQ16xI")  # tcpi_bytes_acked and tcpi_notsent_bytes of Linux
 
 
@@ -102,9 +105,15 @@ class LimitedProtocol(StrictProtocol):
 
     def _make_room(self) -> None:
         """Close the connection that has waited longest for a request, so that idle peers cannot lock others out."""
-        times = [(one.waiting_since_s, one) for one in self.connections if isinstance(one, LimitedProtocol)]
-        waiting = [(since_s, one) for since_s, one in times if since_s is not None]
-        oldest = min(waiting, key=lambda entry: (entry[1] is self, entry[0]))[1]  # times may be equal
+        connections: set[Any] = self.connections  # those of the whole server, as is `app_state`
+
+        def idle_since_s(one: LimitedProtocol) -> float:
+            return (one in connections and one.waiting_since_s) or math.inf
+
+        queue = self.app_state.setdefault(_IDLE_QUEUE, IdleQueue(lambda: connections, idle_since_s))
+        connections.discard(self)  # times may be equal, and the new connection must be the last choice
+        oldest = queue.pop() or self
+        connections.add(self)
         self.connections.discard(oldest)
         oldest.transport.abort()
 

@@ -21,6 +21,7 @@ from dfs.net.messages.transport import TransportStatus
 from dfs.net.security.auth import ClusterKey
 from dfs.net.security.caller import Caller, KeyGate
 from dfs.net.security.keyring import KeySet
+from dfs.runtime.idle_queue import IdleQueue
 from dfs.runtime.log import get_logger
 
 REVIEW_S: Final = 0.5  # the interval between checks of the secret file and the open connections
@@ -89,6 +90,7 @@ class Port[ConnectionT: Hashable]:
         self._is_loopback = _is_loopback(address)
         self._lock = threading.RLock()
         self._entries: dict[ConnectionT, _Entry] = {}
+        self._idle: dict[Hashable, IdleQueue[ConnectionT]] = {}  # by the group of callers that has reached a limit
         self._reviewed: KeySet | None = None  # the secrets that all of `_entries` are known to satisfy
 
     def enter(
@@ -103,7 +105,7 @@ class Port[ConnectionT: Hashable]:
         with self._lock:
             if not peer.identity.is_node:
                 self._enter_gate(connection, peer, abort)
-            if len(self._entries) >= self._connections_max and not self._evict_idle(lambda _: True):
+            if len(self._entries) >= self._connections_max and not self._evict_idle("all", lambda _: True):
                 self._gate.leave(connection)
                 raise Overloaded(
                     f"the server has {self._connections_max} connections in use, its limit; try again later"
@@ -118,22 +120,29 @@ class Port[ConnectionT: Hashable]:
             try:
                 return self._gate.enter(connection, caller, abort, peer.address)
             except _OwnLimit:
-                if not self._evict_idle(lambda other: other.key_id == caller.key_id):
+                if not self._evict_idle(caller.key_id, lambda other: other.key_id == caller.key_id):
                     raise
             except _KeysLimit:
-                if not (self._evict_idle(lambda other: not other.is_node) or self._abort_excess(caller)):
+                if not (self._evict_idle("keys", lambda other: not other.is_node) or self._abort_excess(caller)):
                     raise
 
-    def _evict_idle(self, matches: Callable[[Caller], bool]) -> bool:
-        """Close the connection of the matching callers that has been idle longest; return False if none is idle."""
-        found, oldest_s = None, time.monotonic() - IDLE_MIN_S
-        for connection, entry in self._entries.items():
-            if (since_s := entry.eviction.idle_since_s()) <= oldest_s and matches(entry.peer.identity):
-                found, oldest_s = (connection, entry), since_s
-        if found is not None:
-            self.leave(found[0])
-            found[1].eviction.close()
-        return found is not None
+    def _evict_idle(self, group: Hashable, matches: Callable[[Caller], bool]) -> bool:
+        """Close the connection of the matching callers that has been idle longest; return False if none is idle.
+
+        `group` identifies the callers that `matches` selects.
+        """
+
+        def idle_since_s(connection: ConnectionT) -> float:
+            entry = self._entries.get(connection)
+            return entry.eviction.idle_since_s() if entry and matches(entry.peer.identity) else BUSY
+
+        queue = self._idle.setdefault(group, IdleQueue(self._entries.keys, idle_since_s))
+        if (found := queue.pop(time.monotonic() - IDLE_MIN_S)) is None:
+            return False
+        eviction = self._entries[found].eviction
+        self.leave(found)
+        eviction.close()
+        return True
 
     def _abort_excess(self, caller: Caller) -> bool:
         """Abort the newest connection of the key that has the most, if that is at least two more than `caller` has.

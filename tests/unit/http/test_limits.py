@@ -7,6 +7,7 @@ import ssl
 import pytest
 
 from dfs.http import server
+from dfs.http.limits import LimitedProtocol
 from dfs.http.server import SHUTDOWN_S
 from dfs.testing.cluster import wait_until
 from tests.support.frontends.certificate import write_certificate
@@ -145,6 +146,18 @@ def test_idle_connections_make_room_for_new_ones():
         assert is_closed(idle)
         application.released.set()
         assert busy.getresponse().read() == b"0"
+
+
+def test_making_room_does_not_examine_all_connections_each_time(monkeypatch):
+    count, examined, original = 40, [], LimitedProtocol.waiting_since_s.fget
+    monkeypatch.setattr(LimitedProtocol, "waiting_since_s", property(lambda it: examined.append(1) or original(it)))
+    with serving(connections=count) as (_, connect):
+        connections = []
+        for _ in range(2 * count):
+            connections.append(connect())
+            assert ask(connections[-1], "GET", "/")[0] == 200
+        assert is_closed(connections[count // 2])
+    assert count <= len(examined) < 5 * count
 
 
 def test_a_request_whose_small_body_does_not_come_makes_room_too():
