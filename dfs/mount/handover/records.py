@@ -10,6 +10,7 @@ length and `extra` of an existing record.
 
 import mmap
 import os
+import resource
 import struct
 import threading
 from collections.abc import Iterable
@@ -19,6 +20,7 @@ from dfs.rules.checksum import Buffer
 from dfs.system.syscalls import memfd_create
 
 MEMORY_SIZE: Final = 64 * 1024**3  # address space; only pages that were written use memory
+LIMIT_DIVISOR: Final = 4  # the memory takes at most this fraction of a limited address space (`ulimit -v`)
 LARGE_SIZE: Final = 64 * 1024  # the memory of a dropped record of this size may be returned to the kernel
 SIZE_CLASSES: Final = 74  # up to `MEMORY_SIZE`
 SPARE_SIZE: Final = 128 * 1024 * 1024  # bytes of free large slots that stay resident, to avoid page faults
@@ -45,13 +47,15 @@ class Record(NamedTuple):
 def make_memory() -> int:
     """Create the shared memory and return its descriptor."""
     fd = memfd_create("dfs-mount")
-    os.ftruncate(fd, MEMORY_SIZE)
+    limit, _ = resource.getrlimit(resource.RLIMIT_AS)
+    size = MEMORY_SIZE if limit == resource.RLIM_INFINITY else min(MEMORY_SIZE, limit // LIMIT_DIVISOR)
+    os.ftruncate(fd, size - size % mmap.PAGESIZE)
     return fd
 
 
 def dump_memory(fd: int, file: BinaryIO) -> None:
     """Write the slots of a shared memory that no daemon is using, without their unused bytes."""
-    with mmap.mmap(fd, MEMORY_SIZE, prot=mmap.PROT_READ) as memory:
+    with mmap.mmap(fd, 0, prot=mmap.PROT_READ) as memory:
         slot = 0
         while size_class := memory[slot + 1]:
             kind, _, length, *_ = _HEADER.unpack_from(memory, slot)
@@ -68,6 +72,7 @@ def load_memory(file: BinaryIO) -> int:
             raise ValueError("invalid record")
         os.pwritev(fd, [header, file.read(length if kind else 0)], slot)
         slot += _size_of(size_class)
+    os.ftruncate(fd, max(os.fstat(fd).st_size, slot + _BODY_AT))  # the limit may have been higher when they were saved
     return fd
 
 
@@ -75,7 +80,7 @@ class Records:
     """The record store in the shared memory `fd`. Thread-safe."""
 
     def __init__(self, fd: int) -> None:
-        self._map = mmap.mmap(fd, MEMORY_SIZE)
+        self._map = mmap.mmap(fd, 0)
         self._view = memoryview(self._map)
         self._numbers = self._view.cast("Q")
         self._lock = threading.Lock()
@@ -115,8 +120,8 @@ class Records:
                     self._spare_size -= self._spare.pop(slot, 0)
             else:
                 slot = self._end
-                if (end := slot + _size_of(size_class)) > MEMORY_SIZE:
-                    raise MemoryError("the mount's handover state is full")
+                if (end := slot + _size_of(size_class)) + _BODY_AT > len(self._map):  # an empty header ends the slots
+                    raise MemoryError("the mount's handover state is full; if `ulimit -v` is set, raise it")
                 self._end = end
                 self._map[slot + 1] = size_class  # before any later slot is used
         if length:

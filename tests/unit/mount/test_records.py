@@ -1,14 +1,16 @@
 """The record store survives its process, and reuses slots."""
 
+import io
 import os
 import random
+import resource
 import subprocess
 import sys
 from collections.abc import Iterator
 
 import pytest
 
-from dfs.mount.handover.records import LARGE_SIZE, MEMORY_SIZE, Records, make_memory
+from dfs.mount.handover.records import LARGE_SIZE, MEMORY_SIZE, Records, dump_memory, load_memory, make_memory
 
 WRITER = """
 import sys
@@ -92,3 +94,25 @@ def test_shared_memory_works_without_os_memfd_create(monkeypatch: pytest.MonkeyP
         assert not os.get_inheritable(fd)
     finally:
         os.close(fd)
+
+
+def test_store_fits_under_an_address_space_limit() -> None:
+    program = """
+import resource
+from dfs.mount.handover.records import Records, make_memory
+resource.setrlimit(resource.RLIMIT_AS, (2**34, 2**34))
+Records(memory := make_memory()).put(1, 7)
+print(Records(memory).found[0].key)
+"""
+    assert subprocess.check_output([sys.executable, "-c", program]) == b"7\n"
+
+
+def test_saved_state_is_loaded_although_the_limit_is_now_lower(memory: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    Records(memory).put(1, 7, body=b"data", room=100_000)
+    dump_memory(memory, file := io.BytesIO())
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (40_000, 40_000))
+    with open(load_memory(io.BytesIO(file.getvalue())), "rb") as loaded:
+        records = Records(loaded.fileno())
+    assert [(it.key, bytes(it.body)) for it in records.found] == [(7, b"data")]
+    with pytest.raises(MemoryError, match="ulimit -v"):
+        records.put(1, 8)
