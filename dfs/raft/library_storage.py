@@ -2,7 +2,9 @@
 
 # ruff: noqa: N802 - the library dictates these names
 
+import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -14,7 +16,16 @@ from dfs.raft.storage.journal import Journal
 from dfs.runtime.log import get_logger
 
 IDLE, WRITING, WRITTEN, FAILED = range(4)  # the library's SERIALIZER_STATE
+RESEND_PAUSE_MIN_S, RESEND_PAUSE_MAX_S = 1.0, 30.0  # before a rejected checkpoint is sent again; doubles each time
 _log = get_logger(__name__)
+
+
+@dataclass(slots=True)
+class _Delivery:
+    """A checkpoint that was sent completely, and that the follower has not acknowledged."""
+
+    pause_s: float
+    rejected_s: float | None = None  # when the follower first asked for a checkpoint again
 
 
 class StorageOwner(Protocol):
@@ -87,6 +98,7 @@ class LibraryCheckpoints:
         self.receiver = checkpoint.CheckpointReceiver(directory)
         self._engine = engine
         self._senders: dict[str, checkpoint.CheckpointSender] = {}
+        self._deliveries: dict[str, _Delivery] = {}
 
     def checkSerializing(self) -> tuple[int, int | None]:
         done = self.writer.poll()
@@ -121,8 +133,23 @@ class LibraryCheckpoints:
             _log.info("checkpoint_sending", peer=node.id, file=str(path))
         piece = sender.next_piece()
         if piece.is_last:
+            last = self._deliveries.get(node.id)
             self.cancel(node.id)
+            pause_s = min(2 * last.pause_s, RESEND_PAUSE_MAX_S) if last else RESEND_PAUSE_MIN_S
+            self._deliveries[node.id] = _Delivery(pause_s)
         return piece, piece.offset == 0, piece.is_last
+
+    def defers_request(self, peer: str) -> bool:
+        """Record that a follower needs a checkpoint. Return whether it must wait, because it rejected the last one."""
+        if (last := self._deliveries.get(peer)) is None:
+            return False
+        if last.rejected_s is None:
+            last.rejected_s = time.monotonic()
+            _log.warning("checkpoint_rejected", peer=peer, pause_s=last.pause_s)
+        return time.monotonic() < last.rejected_s + last.pause_s
+
+    def end_backoff(self, peer: str) -> None:
+        self._deliveries.pop(peer, None)
 
     def setTransmissionData(self, piece: CheckpointPiece) -> bool:
         """Store part of a checkpoint from the leader; the last part starts loading it.
@@ -142,6 +169,7 @@ class LibraryCheckpoints:
         """
 
     def cancel(self, peer: str) -> None:
+        self.end_backoff(peer)
         sender = self._senders.pop(peer, None)
         if sender is not None:
             sender.close()

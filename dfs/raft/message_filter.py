@@ -353,9 +353,13 @@ class MessageFilter:
         if message.is_reset:
             if message.serial <= self._reset_floors[peer]:
                 return  # a retransmission is already in flight
+            if message.next_index <= journal.first_index and engine.checkpoints.defers_request(peer):
+                engine.record_response(peer)  # heartbeats continue, and the follower answers each with this request
+                return
             self._reset_floors[peer] = self._engine.serials[peer]
             engine.sent_index = 0
         if message.is_success:
+            engine.checkpoints.end_backoff(peer)
             self._record_position(peer, message.term, message.next_index - 1)
         if not message.is_reset and message.next_index - 1 > journal.durable_index:
             self._held.append((peer, message))  # the library counts the leader in every quorum: wait for its fsync

@@ -1,14 +1,17 @@
 """Tests of the commit rule and of quorum-first replication."""
 
+import time
 from collections.abc import Iterator
+from types import SimpleNamespace
 
 import pytest
 from pysyncobj.config import SERIALIZER_STATE
 
 from dfs.raft import library_storage
 from dfs.raft.engine import APPLY_BATCH_SIZE
+from dfs.raft.storage.checkpoint import CheckpointHead, write_checkpoint
 from dfs.raft.storage.journal import INLINE_SYNC_S
-from dfs.raft.wire import Append, ReadRound, Vote
+from dfs.raft.wire import Append, AppendPiece, AppendReply, ReadRound, Vote
 from tests.support.sim.raft.single import SingleNode, append, entries, journal_directory
 
 
@@ -128,3 +131,26 @@ def test_busy_follower_applies_small_entries_in_batches_unless_they_are_slow(
 def test_follower_applies_a_fully_committed_log_immediately(node: SingleNode) -> None:
     node.get("b", append(1, entries(2, 3), previous_term=0, commit=3))
     assert node.engine.is_turn_due
+
+
+def test_leader_backs_off_before_it_resends_a_rejected_checkpoint(
+    node: SingleNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node.lead()
+    head, draft = CheckpointHead(*node.journal.entries[-2:]), node.directory / "draft"
+    write_checkpoint(draft, head, [b"state"], fsync=False)
+    node.checkpoints.publish(draft, head.index)
+    began_s = time.monotonic()
+
+    def is_sent_on_request(second: int) -> bool:
+        monkeypatch.setattr(library_storage, "time", SimpleNamespace(monotonic=lambda: began_s + second), raising=False)
+        node.get("b", AppendReply(node.journal.term, 10**9 + second, 1, True, False))
+        node.propose(b"x")
+        kinds = {type(message) for peer, message in node.transport.sent if peer == "b"}
+        assert kinds, "the follower keeps hearing from its leader"
+        return AppendPiece in kinds
+
+    node.engine.peer_lost("c")
+    assert list(filter(is_sent_on_request, range(100))) == [0, 2, 5, 10, 19, 36, 67, 98]
+    node.acknowledge("b")
+    assert is_sent_on_request(100)
