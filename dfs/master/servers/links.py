@@ -163,7 +163,7 @@ class Links:
         sampled = {key: it for key, it in self._directions.items() if working.issuperset(key)}
         doubted = {key for key, it in sampled.items() if _is_in_doubt(it, usual)}
         undecided = {key for key, it in sampled.items() if _is_undecided(it, usual)}
-        changing = {key for key in undecided if _has_bad_checks(sampled[key], usual)}
+        changing = {key for key in undecided if _has_failed(sampled[key]) or _has_bad_checks(sampled[key], usual)}
         ends = {machine for key in changing for machine in key}
         witnesses = {key for key, it in sampled.items() if it.checks and not ends.isdisjoint(key)}
         keys, due = {*_ring(machines), *doubted, *witnesses}, defaultdict[str, list[str]](list)
@@ -177,7 +177,10 @@ class Links:
                 due_s = direction.ordered_s + KNOWN_CHECK_S
             else:  # a good real transfer saves the check
                 due_s = direction.active_s + (KNOWN_CHECK_S if is_witness else ROUTINE_CHECK_S)
-            reserve = 0.0 if key in changing else DOUBT_RESERVE if is_witness or key in doubted else ROUTINE_RESERVE
+            if key in changing or (is_witness and key in doubted):
+                reserve = 0.0
+            else:
+                reserve = DOUBT_RESERVE if is_witness or key in doubted else ROUTINE_RESERVE
             if now_s >= due_s and self._allowance.take(charge, reserve):
                 direction.ordered_s, direction.charged_size = now_s, charge
                 due[key[0]].append(key[1])
@@ -203,6 +206,10 @@ def _is_known(direction: _Direction, usual_speed: float) -> bool:
     """Return whether all kept checks agree with the latest sample, so that another would hardly change anything."""
     verdicts = [_is_bad(it, usual_speed) for _, it in direction.checks]
     return verdicts == [_is_in_doubt(direction, usual_speed)] * CHECKS_KEPT
+
+
+def _has_failed(direction: _Direction) -> bool:
+    return direction.latest is not None and not direction.latest[1].speed
 
 
 def _has_bad_checks(direction: _Direction, usual_speed: float) -> bool:

@@ -13,6 +13,7 @@ from dfs.net.parts import LinkSample
 from dfs.rules.protection import Location
 from dfs.system.network_counters import Sent
 
+pytestmark = pytest.mark.long
 MBIT, HOUR_S = 125_000, 3600
 
 
