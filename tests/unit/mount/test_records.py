@@ -111,7 +111,7 @@ def test_saved_state_is_loaded_although_the_limit_is_now_lower(memory: int, monk
     Records(memory).put(1, 7, body=b"data", room=100_000)
     dump_memory(memory, file := io.BytesIO())
     monkeypatch.setattr(resource, "getrlimit", lambda _: (40_000, 40_000))
-    with open(load_memory(io.BytesIO(file.getvalue())), "rb") as loaded:
+    with os.fdopen(load_memory(io.BytesIO(file.getvalue())), "rb") as loaded:
         records = Records(loaded.fileno())
     assert [(it.key, bytes(it.body)) for it in records.found] == [(7, b"data")]
     with pytest.raises(MemoryError, match="ulimit -v"):
