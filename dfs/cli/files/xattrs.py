@@ -13,7 +13,7 @@ from dfs.cli.context import Cli
 from dfs.cli.group import command, json_option, pass_cli
 from dfs.cli.operands import REMOTE, operands
 from dfs.errors import NoAttribute
-from dfs.paths import encode_name
+from dfs.paths import encode_name, from_local
 
 _UNSAFE: Final = re.compile(rb'[^\x20-\x7e\x80-\xff]|["\\]')
 _ESCAPED: Final = re.compile(rb"\\([0-7]{3}|[\\\"])")
@@ -57,7 +57,7 @@ def getfattr_command(
 ) -> None:
     """List the extended attributes of PATHS."""
     failures = cli.failures()
-    results = []
+    results, name = [], name and from_local(name)
     for operand in operands(cli, paths, failures):
         with failures.catch():
             xattrs = {known: cli.client.getxattr(operand.path, known) for known in cli.client.listxattr(operand.path)}
@@ -97,7 +97,7 @@ def setfattr_command(cli: Cli, paths: tuple[str, ...], name: str | None, value: 
     for operand in operands(cli, paths, failures):
         with failures.catch():
             if name is not None:
-                cli.client.setxattr(operand.path, name, data)
+                cli.client.setxattr(operand.path, from_local(name), data)
             elif remove is not None:
-                cli.client.removexattr(operand.path, remove)
+                cli.client.removexattr(operand.path, from_local(remove))
     failures.finish()

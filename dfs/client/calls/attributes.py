@@ -115,6 +115,7 @@ class AttributeCalls(Caller):
 
     def getxattr(self, path: str, attribute: str, *, follow_symlinks: bool = True) -> bytes:
         """Return the value of an extended attribute; raise `NoAttribute` if it does not exist."""
+        _check_name(attribute)
         for name, value in self._status(path, is_itself=not follow_symlinks, with_xattrs=True).xattrs:
             if name == attribute:
                 return value
@@ -132,11 +133,13 @@ class AttributeCalls(Caller):
 
         The names and values of one file's extended attributes are limited to 16 KiB in total.
         """
+        _check_name(attribute)
         new = NewAttributes(xattrs=((attribute, bytes(value)),), xattr_flags=flags)
         self.set_attributes(path, new, follow_symlinks=follow_symlinks)
 
     def removexattr(self, path: str, attribute: str, *, follow_symlinks: bool = True) -> None:
         """Remove an extended attribute; raise `NoAttribute` if it does not exist."""
+        _check_name(attribute)
         self.set_attributes(path, NewAttributes(xattrs=((attribute, None),)), follow_symlinks=follow_symlinks)
 
     # --- internal -----------------------------------------------------------------------------------
@@ -257,3 +260,10 @@ def set_local(path: str | os.PathLike[str], status: FileStatus | LocatedFile) ->
 def normalized_status(status: FileStatus, path: str) -> FileStatus:
     """Return the file `status` with its path set to `path`."""
     return status if status.path == path else msgspec.structs.replace(status, path=path)
+
+
+def _check_name(attribute: object) -> None:
+    if not isinstance(attribute, str) or any("\ud800" <= it <= "\udfff" for it in attribute):
+        raise InvalidArgument(
+            f"extended attribute name {attribute!r} is not valid Unicode; convert its bytes with dfs.paths.decode_name"
+        )

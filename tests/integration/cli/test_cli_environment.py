@@ -223,6 +223,16 @@ def test_control_characters_are_escaped_only_on_a_terminal(client: DfsClient) ->
             assert json.loads(shown) == json.loads(piped)
 
 
+def test_attribute_name_that_is_not_utf8_is_the_one_that_a_mount_uses(client: DfsClient) -> None:
+    typed = os.fsdecode(b"user.\xff")
+    client.put(b"", "/attributed")
+    dfs("setfattr", "-n", typed, "-v", "value", "/attributed")
+    assert client.listxattr("/attributed") == ["user.\U0010feff"]
+    assert dfs("getfattr", "-n", typed, "--only-values", "/attributed").stdout == "value"
+    dfs("setfattr", "-x", typed, "/attributed")
+    assert not client.listxattr("/attributed")
+
+
 def test_stat_format_reports_a_device(client: DfsClient) -> None:
     client.create_file("/device", NewAttributes(mode=stat.S_IFCHR | 0o600))
     assert dfs("stat", "-c", "%F", "/device", "/body", "/").stdout == "device\nregular file\ndirectory\n"

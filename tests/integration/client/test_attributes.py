@@ -73,6 +73,13 @@ def test_new_files_belong_to_the_caller_for_every_write_method(
     assert len(found) == 11
 
 
+@pytest.mark.parametrize("name", ["user.\udcff", b"user.\xff"])
+def test_attribute_name_that_is_not_unicode_is_refused(client: DfsClient, name) -> None:
+    for call, value in (client.setxattr, [b"v"]), (client.getxattr, []), (client.removexattr, []):
+        with pytest.raises(InvalidArgument, match="decode_name"):
+            call("/", name, *value)
+
+
 def test_extended_attributes_follow_the_file(client: DfsClient) -> None:
     client.put(b"", "/x/f", parents=True, attributes=NewAttributes(xattrs=(("user.etag", b"1"),)))
     client.setxattr("/x/f", "user.a", b"\0\xff")
