@@ -12,9 +12,10 @@ socket would be slower than loopback TCP with sendfile.
 import os
 
 from dfs.chunk.serving.admission import Admission
+from dfs.chunk.storage import descriptors
 from dfs.chunk.storage.replicas import ChunkStore
 from dfs.chunk.streams import ChunkMeter, Slots
-from dfs.errors import DeadlineExceeded, DfsError, DiskFailed, InvalidArgument, ProtocolError
+from dfs.errors import DeadlineExceeded, DfsError, DiskFailed, InvalidArgument, Overloaded, ProtocolError
 from dfs.net.blocking.channel import Channel, Received
 from dfs.net.messages import ErrorReply, OpenReplica, OpenReplicaReply, ReportLocalReads
 from dfs.net.security.auth import is_background_token
@@ -75,6 +76,11 @@ class LocalSocketService:
                 raise InvalidArgument(
                     f"chunk {id_text(request.handle)} shares a volume file with other chunks; read it over TCP"
                 )
+            if isinstance(opened, descriptors.OpenReplica) and opened.defer_hand_over():
+                # Not raised, because the metrics would count it as a refused request.
+                refusal = ErrorReply.of(Overloaded(f"chunk {id_text(request.handle)} is not cached; read it over TCP"))
+                channel.send(refusal, Deadline.after(HAND_OVER_TIMEOUT_S), request_id=received.request_id)
+                return
             footer, fd = opened.footer, _reopen_read_only(opened.fd)
         try:
             reply = OpenReplicaReply(
