@@ -1,6 +1,7 @@
 """The leader's part of a sweep (dfs.master.state.versions.sweeps): propose its steps, one at a time."""
 
 import asyncio
+from typing import Final
 
 from dfs.master.component import Component
 from dfs.master.leadership import Leadership
@@ -8,6 +9,8 @@ from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import ContinueSweep, SweepAhead
 from dfs.master.state.versions import sweeps
 from dfs.master.tasks import run_and_log_errors
+
+AHEAD_STEPS_MAX: Final = 4  # for waiting requests, between two turns; the limit keeps them from starving the sweep
 
 
 class SweepDriver:
@@ -35,7 +38,9 @@ class SweepDriver:
         while self._state.parts.sweeps:
             self._turn += 1
             await self._leadership.propose_or_raise(ContinueSweep(self._turn, sweeps.STEP_MAX))
-            parts = self._state.parts
-            if (wanted := parts.sweeps.take_wanted()) is not None:
+            for _ in range(AHEAD_STEPS_MAX):
+                parts = self._state.parts
+                if (wanted := parts.sweeps.take_wanted()) is None:
+                    break
                 await self._leadership.propose_or_raise(command := SweepAhead(*wanted, sweeps.STEP_MAX))
                 parts.sweeps.want(parts.namespace, command.paths, is_shallow=command.is_shallow)  # if any is left
