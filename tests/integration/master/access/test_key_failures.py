@@ -302,7 +302,7 @@ def test_request_that_crosses_an_eviction_is_resent_without_side_effects(
         server.intercept = lambda channel: not accepted.append(channel)
 
     async def evict_at_master() -> None:
-        while cluster.ports["m1"].port._evict_idle(lambda caller: not caller.is_node):
+        while cluster.ports["m1"].port._evict_idle("keys", lambda caller: not caller.is_node):
             pass
 
     def evict() -> None:
