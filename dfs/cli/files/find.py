@@ -265,9 +265,9 @@ def _walk(
     yield root, status, 0
     if status.kind is Kind.DIRECTORY and depth_max is None:  # one page then covers many directories
         with failures.catch():
-            for path, entry in cli.client.walk(root.path):
+            for path, listed in cli.client.walk(root.path):
                 relative = path.removeprefix(root.path).lstrip("/")
-                yield root.child(relative), entry, relative.count("/") + 1
+                yield root.child(relative), listed, relative.count("/") + 1
             cli.client.stat(root.path)  # the walk ends without an error if the root is moved meanwhile
         return
     stack: list[tuple[Operand, Iterator[FileStatus]]] = []
