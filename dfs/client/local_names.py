@@ -223,8 +223,10 @@ def refused_paths(targets: Collection[str]) -> dict[str, str]:
     parents = {parent: Path(parent).absolute().parts for parent in {parent for parent, _ in split.values()}}
     names: dict[tuple[str, ...], set[str]] = {}
     for parts in parents.values():
-        for depth in range(1, len(parts)):
-            names.setdefault(parts[:depth], set()).add(parts[depth])
+        for depth in reversed(range(1, len(parts))):
+            if parts[depth] in (siblings := names.setdefault(parts[:depth], set())):
+                break  # its ancestors are recorded too
+            siblings.add(parts[depth])
     for parent, name in split.values():
         names.setdefault(parents[parent], set()).add(name)
     reasons: dict[tuple[str, ...], str] = {}

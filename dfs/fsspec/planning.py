@@ -9,6 +9,7 @@ import os
 import posixpath
 import re
 from collections.abc import Callable
+from functools import cache
 from pathlib import Path
 from typing import Any, Final
 
@@ -173,8 +174,9 @@ class _MaskingRecorder(_Recorder):
     """Hides invalid local names from fsspec, which would take `..\\x` for a path on Windows."""
 
     def expand_path(self, _source: Any, **options: Any) -> list[str]:
+        masked = cache(_masked)  # each name occurs in the paths of all its descendants
         return [
-            paths.to_local(path) if path == paths.ROOT else "/".join(["", *map(_masked, path.split("/")[1:])])
+            paths.to_local(path) if path == paths.ROOT else "/".join(["", *map(masked, path.split("/")[1:])])
             for path in self._fs.expand_path(self._source, **options)
         ]
 
