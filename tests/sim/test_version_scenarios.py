@@ -115,7 +115,7 @@ async def test_exactly_the_due_versions_expire(cluster):
 async def test_a_step_of_the_expiry_ends_where_its_budget_is_spent(cluster):
     await fill(cluster, "/d", 3)
     await cluster.change(m.Delete, "/d/old", recursive=True)
-    with patch("dfs.master.state.budget.WORK_MAX", 1):
+    with patch("dfs.master.state.tree.budget.WORK_MAX", 1):
         await cluster.change(m.SetVersioning, "/d", keep_s=1)
         await cluster.step(2)
         await wait_until(cluster, lambda: not cluster.parts.find("/d").file_count)

@@ -10,8 +10,8 @@ from dfs.master.component import Component
 from dfs.master.files.pacing import Pacer
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
-from dfs.master.state import budget
 from dfs.master.state.commands import ExpireVersions
+from dfs.master.state.tree import budget
 from dfs.master.state.tree.nodes import Directory
 from dfs.master.state.versions.expiry import ExpiryScan
 from dfs.paths import join

@@ -10,8 +10,8 @@ from dfs.cli.context import Cli
 from dfs.cli.group import cli
 from dfs.client.calls import trees
 from dfs.errors import AlreadyExists, Conflict, InvalidArgument, QuotaExceeded, ReadOnly
-from dfs.master.state import budget
 from dfs.master.state.handlers import content_commands, tree_commands, tree_steps
+from dfs.master.state.tree import budget
 from dfs.net import messages as m
 from tests.support.in_process.cluster import MemoryCluster
 

@@ -8,7 +8,7 @@ import pytest
 from dfs.client.calls.undelete import undelete
 from dfs.client.namespace import core_of
 from dfs.errors import AccessDenied, AlreadyExists, NotFound, QuotaExceeded
-from dfs.master.state import budget
+from dfs.master.state.tree import budget
 from dfs.net import messages as m
 from dfs.net.parts import Kind, TrashEntry
 from dfs.rules import work

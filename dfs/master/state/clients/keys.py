@@ -13,8 +13,8 @@ import msgspec
 from msgspec.structs import replace
 
 from dfs.errors import LimitExceeded, NotFound
+from dfs.master.state.path_table import PathTable
 from dfs.master.state.table import UNCHANGED, Table, hex_field, require
-from dfs.master.state.tree.path_table import PathTable
 from dfs.net.messages import KEYS_PAGE_MAX, KeyRecord, KeyState
 from dfs.net.security.access_key import GENERATION_MAX
 from dfs.rules.ids import ID_SIZE

@@ -9,8 +9,8 @@ from typing import Final, NamedTuple
 import msgspec
 
 from dfs.errors import DfsError
+from dfs.master.state.path_table import PathTable
 from dfs.master.state.table import UNCHANGED, Table, require
-from dfs.master.state.tree.path_table import PathTable
 from dfs.paths import split
 from dfs.rules.erasure import Code
 

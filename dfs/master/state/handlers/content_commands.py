@@ -10,7 +10,6 @@ from functools import partial
 
 from dfs.errors import AlreadyExists, Conflict, DfsError, InvalidArgument, IsADirectory, LimitExceeded, Overloaded
 from dfs.master.state import error_texts, file_extents
-from dfs.master.state.budget import LINKED_NAMES_MAX
 from dfs.master.state.content import extent_tree
 from dfs.master.state.content import extents as packing
 from dfs.master.state.content.delayed_truncation import data_spans, merged_content, survivors_of
@@ -43,6 +42,7 @@ from dfs.master.state.operations.version_effects import Effects
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries import lineage
 from dfs.master.state.queries.files import require_content
+from dfs.master.state.tree.budget import LINKED_NAMES_MAX
 from dfs.master.state.tree.detached import is_detached
 from dfs.master.state.tree.namespace import ResolvedPath, files_below
 from dfs.master.state.tree.nodes import Directory, File, Node, node_below, stored_size_of

@@ -10,7 +10,6 @@ from msgspec.structs import replace
 
 from dfs import errors
 from dfs.master.state import error_texts, file_extents
-from dfs.master.state.budget import LINKED_NAMES_MAX
 from dfs.master.state.content import extent_tree, extents
 from dfs.master.state.content.extent_tree import Piece
 from dfs.master.state.handlers import tree_commands
@@ -34,6 +33,7 @@ from dfs.master.state.operations.lookups import LITERAL, LITERAL_OR_EMPTY
 from dfs.master.state.operations.rights import LIST, READ, WRITE, Need, Rights, need_to_put, need_unless_upload, on_path
 from dfs.master.state.parts import SUBTREE_MAX, StateParts
 from dfs.master.state.queries.files import require_content
+from dfs.master.state.tree.budget import LINKED_NAMES_MAX
 from dfs.master.state.tree.file_walk import visible_in
 from dfs.master.state.tree.namespace import ResolvedPath
 from dfs.master.state.tree.nodes import Directory, File, Node, count_nodes, node_below, stored_size_of

@@ -10,7 +10,6 @@ from typing import Final
 
 from dfs.errors import AlreadyExists, DfsError, InvalidArgument, LimitExceeded, NotADirectory
 from dfs.master.state import error_texts
-from dfs.master.state.budget import Budget, work_at
 from dfs.master.state.content import extents
 from dfs.master.state.handlers import content_commands
 from dfs.master.state.handlers.tree_commands import check_copied_links, copier_for, require_expected
@@ -19,6 +18,7 @@ from dfs.master.state.operations.lookups import follow, no_follow
 from dfs.master.state.operations.rights import APPEND, LIST, READ, WRITE, Need, Rights, on_path
 from dfs.master.state.operations.version_effects import by_handler
 from dfs.master.state.parts import SUBTREE_EXTENTS_MAX, StateParts
+from dfs.master.state.tree.budget import Budget, work_at
 from dfs.master.state.tree.copies import Copier, is_linked
 from dfs.master.state.tree.detached import is_detached
 from dfs.master.state.tree.file_walk import entries_after, visible_after

@@ -6,7 +6,6 @@ from typing import Final, NamedTuple
 
 from dfs import errors
 from dfs.master.state import error_texts
-from dfs.master.state.budget import Budget, work_at
 from dfs.master.state.handlers.content_commands import FAILURE_TEXT_MAX
 from dfs.master.state.handlers.tree_commands import mark_moved, stat_reply
 from dfs.master.state.implicit_directories import mark_implicit
@@ -17,6 +16,7 @@ from dfs.master.state.operations.rights import WRITE, Need, Rights, on_path
 from dfs.master.state.operations.version_effects import Effects, by_handler, keeping_versions
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries import symlinks
+from dfs.master.state.tree.budget import Budget, work_at
 from dfs.master.state.tree.detached import components, is_detached, trash_path
 from dfs.master.state.tree.namespace import ResolvedPath
 from dfs.master.state.tree.nodes import Directory, Node, count_nodes, node_below, stored_size_of

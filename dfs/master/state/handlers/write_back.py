@@ -17,7 +17,6 @@ from msgspec.structs import replace
 
 from dfs import paths
 from dfs.errors import RESERVED_MAX, Conflict, DfsError, Fenced, InvalidArgument, LimitExceeded, Overloaded, TailOpen
-from dfs.master.state.budget import Budget, work_at
 from dfs.master.state.clients.delegates import Delegate
 from dfs.master.state.clients.rejections import TRASH_IDS_MAX
 from dfs.master.state.clients.working_sets import WorkingSet
@@ -34,6 +33,7 @@ from dfs.master.state.operations.rights import APPEND, WRITE, Need, Rights
 from dfs.master.state.operations.version_effects import by_handler
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.confinement import Subtree
+from dfs.master.state.tree.budget import Budget, work_at
 from dfs.master.state.tree.nodes import File, stored_size_of
 from dfs.net import messages as m
 from dfs.net.attributes import ID_MAX, make_attributes

@@ -6,8 +6,8 @@ from typing import Any, Final, NamedTuple
 from msgspec.structs import replace
 
 from dfs.errors import Overloaded
-from dfs.master.state import budget
 from dfs.master.state.parts import StateParts
+from dfs.master.state.tree import budget
 from dfs.master.state.tree.nodes import File, node_below
 from dfs.net import messages as m
 from dfs.net.parts import FileFailure

@@ -158,7 +158,7 @@ def mutation[HandlerT: Handler](
       receipts for them, assigns handles to the inline ones, and watches their replicas after an election.
     - `versions`: what it does to the content of which names. The file versions that are kept follow from this.
     - `batch`: required if the request has a list. A `Batch` ends where the work budget is spent
-      (dfs.master.state.budget). For any other list, a text says what bounds its work.
+      (dfs.master.state.tree.budget). For any other list, a text says what bounds its work.
     - `is_user_change`: whether the command is audited, and counts as a change when a recovery compares copies of the
       state. It is false for what idle clients send.
     """

@@ -21,11 +21,11 @@ from dfs.errors import RESERVED_MAX, QuotaExceeded, TailOpen
 from dfs.master.state import error_texts
 from dfs.master.state.clients.delegates import DelegateTable
 from dfs.master.state.error_texts import Size
+from dfs.master.state.path_table import PathTable
 from dfs.master.state.table import UNCHANGED, Table, require
 from dfs.master.state.tree.detached import components, is_detached
 from dfs.master.state.tree.namespace import ResolvedPath
 from dfs.master.state.tree.nodes import Directory, Node, node_below
-from dfs.master.state.tree.path_table import PathTable
 from dfs.net.parts import QuotaStatus, saturated
 from dfs.paths import is_below, parent, shown
 from dfs.rules.formatting import shell_quote

@@ -14,9 +14,9 @@ from dataclasses import dataclass, field
 from typing import Final, Protocol
 
 from dfs.errors import RESTORING, Overloaded
-from dfs.master.state.budget import Budget, work_at
 from dfs.master.state.content import extents
 from dfs.master.state.levels import LEVEL_BUCKET_SETTINGS
+from dfs.master.state.tree.budget import Budget, work_at
 from dfs.master.state.tree.detached import is_detached
 from dfs.master.state.tree.file_walk import has_history
 from dfs.master.state.tree.namespace import Namespace, ResolvedPath

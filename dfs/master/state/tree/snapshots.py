@@ -11,10 +11,10 @@ from typing import Final
 import msgspec
 
 from dfs.errors import NotFound
+from dfs.master.state.path_table import PathTable
 from dfs.master.state.table import UNCHANGED, Table, require
 from dfs.master.state.tree.namespace import descend
 from dfs.master.state.tree.nodes import Directory, Node, account
-from dfs.master.state.tree.path_table import PathTable
 from dfs.net.messages.mirrors import Origin, PullNotes
 from dfs.net.parts import SnapshotStatus, saturated
 from dfs.paths import ROOT, check_name, shown

@@ -10,10 +10,10 @@ from typing import Final
 
 import msgspec
 
+from dfs.master.state.path_table import PathTable
 from dfs.master.state.table import UNCHANGED, Table
 from dfs.master.state.tree.detached import components, is_detached
 from dfs.master.state.tree.nodes import Directory, Node, count_nodes, node_below
-from dfs.master.state.tree.path_table import PathTable
 from dfs.net.messages import VersioningSettings, VersioningState, old_versions_text
 from dfs.net.stamps import HISTORY, is_temporary
 from dfs.paths import ROOT, join, parent

@@ -20,9 +20,9 @@ from typing import Final
 import msgspec
 
 from dfs.errors import RESTORING, Overloaded
-from dfs.master.state import budget
 from dfs.master.state.content import extents
 from dfs.master.state.table import UNCHANGED, Table
+from dfs.master.state.tree import budget
 from dfs.master.state.tree.detached import is_detached
 from dfs.master.state.tree.file_walk import entries_after
 from dfs.master.state.tree.namespace import Namespace

@@ -62,7 +62,7 @@ class History:
         if self._is_versioned:
             self.cluster.limits |= {name: self.cluster.rng.choice(values) for name, values in STEP_LIMITS.items()}
         if seed % SMALL_BUDGET_EVERY == SMALL_BUDGET_EVERY - 1:
-            self.cluster.limits["dfs.master.state.budget.WORK_MAX"] = 1
+            self.cluster.limits["dfs.master.state.tree.budget.WORK_MAX"] = 1
 
     def run(self) -> SimCluster:
         try:

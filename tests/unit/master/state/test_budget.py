@@ -4,8 +4,8 @@ import pytest
 
 from dfs.client.calls.batches import in_batches, outcomes_of
 from dfs.errors import Overloaded
-from dfs.master.state import budget
 from dfs.master.state.handlers import atomic_commits
+from dfs.master.state.tree import budget
 from dfs.net import messages as m
 from dfs.net.parts import PackedFile
 from dfs.rules.feature_level import LEVEL, LEVEL_PREVIOUS

@@ -8,9 +8,9 @@ import pytest
 
 from dfs.errors import DfsError, Overloaded
 from dfs.master.files.queries import NamespaceQueries
-from dfs.master.state import budget
 from dfs.master.state.commands import ContinueSweep
 from dfs.master.state.operations.request_paths import followed
+from dfs.master.state.tree import budget
 from dfs.master.state.tree.file_walk import entries_after
 from dfs.master.state.tree.nodes import File
 from dfs.master.state.versions import sweeps

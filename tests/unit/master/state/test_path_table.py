@@ -3,7 +3,7 @@
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dfs.master.state.tree.path_table import PathTable
+from dfs.master.state.path_table import PathTable
 from dfs.paths import is_below
 
 NAMES = st.sampled_from(["a", "a.", "a0", "é"])  # on both sides of the slash
