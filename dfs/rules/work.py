@@ -1,7 +1,7 @@
 """The work that the paths of a command cause on a master. A unit takes about a microsecond.
 
-Clients size their batches with these figures, and the masters enforce them (dfs.master.state.tree.budget). They affect how
-log entries replay, and can change only with a new feature level.
+Clients size their batches with these figures, and the masters enforce them (dfs.master.state.tree.budget). They affect
+how log entries replay, and can change only with a new feature level.
 """
 
 from typing import Final
