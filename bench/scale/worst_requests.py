@@ -1,0 +1,140 @@
+"""Send the most expensive requests that the limits allow to three masters in a loop, and count the elections.
+
+Run `python -m bench scale worst_requests`. tests/unit/master/test_request_bounds.py counts the work of the same
+requests in the same states. Building the states takes a few minutes, and is not part of `--seconds`. After each
+command, a snapshot restore undoes its changes.
+
+A second process pings the leader continuously. The pause of a request is the latency of the slowest ping during it. The
+program fails if there was an election, or if a request was refused for any reason but a limit.
+"""
+
+import argparse
+import multiprocessing
+import sys
+import time
+from collections import defaultdict
+from collections.abc import Sequence
+from contextlib import suppress
+from itertools import cycle
+from multiprocessing.connection import Connection
+from typing import Any, Final
+
+from bench.harness.signals import exit_on_signals
+from dfs import paths
+from dfs.client import ClusterAccess, DfsClient
+from dfs.client.namespace import core_of
+from dfs.errors import LimitExceeded, NotFound
+from dfs.net import messages as m
+from dfs.net.parts import MasterStatus
+from dfs.testing.cluster import ClusterUnderTest
+from tests.support.in_process.extreme_states import DIMENSIONS, ROOT, SNAPSHOT, Site, build_site
+from tests.support.in_process.largest_requests import CASES, Case
+
+TIMEOUT_S: Final = 600.0
+PING_INTERVAL_S: Final = 0.002
+SHOWN_MAX: Final = 25
+WORST: Final = {
+    *("DeleteMany", "DeleteVersions", "CommitMany", "CommitMany of new names", "CommitTogether", "CommitFile"),
+    *("ComposeFile", "Concat", "Copy of a tree", "SetReplication of a tree", "Delete of a tree for good"),
+    *("ListDirectory of the files", "ListTree", "ListObjects with a delimiter", "ListVersions", "ListPast"),
+    *("LocateFiles", "LocateMany", "DiffDirectories", "ListSnapshots", "ListQuotas", "ListSchedules"),
+}
+
+
+def probe(access: ClusterAccess, parent: Connection) -> None:
+    """Ping the leader repeatedly. Answer each message with the latency of the slowest ping since the last one."""
+    with DfsClient(access, timeout_s=TIMEOUT_S) as client:
+        client.stat(paths.ROOT)  # any master answers a ping, so find the leader first
+        slowest_s = 0.0
+        while True:
+            begun_s = time.monotonic()
+            core_of(client).ask(m.Ping(), m.Pong)
+            slowest_s = max(slowest_s, time.monotonic() - begun_s)
+            if parent.poll(PING_INTERVAL_S):
+                parent.recv()
+                parent.send(slowest_s)
+                slowest_s = 0.0
+
+
+class Run:
+    """`pauses_s` has the longest pause of each request in each dimension."""
+
+    def __init__(self, client: DfsClient, prober: Connection) -> None:
+        self.client, self.prober = client, prober
+        self.pauses_s: defaultdict[str, float] = defaultdict(float)
+
+    def do(self, kind: Any, *arguments: Any, **keywords: Any) -> Any:
+        core = core_of(self.client)
+        if issubclass(kind, m.Mutation):
+            reply = core.change(lambda call: kind(call, *arguments, **keywords), m.Message)
+        else:
+            reply = core.ask(kind(*arguments, **keywords), m.Message)
+        return getattr(reply, "status", reply)
+
+    def term(self) -> int:
+        return max(it.term for it in self.client.master_statuses() if isinstance(it, MasterStatus))
+
+    def send(self, dimension: str, site: Site, case: Case) -> None:
+        arguments = case.arguments(site)
+        self._pause_s()
+        with suppress(LimitExceeded):
+            self.do(case.kind, **arguments)
+        self._record(f"{case}: {dimension}")
+        if issubclass(case.kind, m.Mutation):
+            with suppress(NotFound):
+                self.do(m.Delete, site.sibling, recursive=True, skip_trash=True)
+            self.do(m.RestoreSnapshot, ROOT, SNAPSHOT, paths.basename(site.top))
+            self.do(m.ListTree, site.top, "", 1)  # waits for the end of the restore
+            self._record(f"RestoreSnapshot: {dimension}")
+
+    def _record(self, name: str) -> None:
+        self.pauses_s[name] = max(self.pauses_s[name], self._pause_s())
+
+    def _pause_s(self) -> float:
+        self.prober.send(None)
+        return float(self.prober.recv())
+
+
+def loop(run: Run, dimensions: Sequence[str], seconds: float) -> int:
+    """Build the states, send the requests, print the results, and return the number of elections."""
+    first_term, sites = run.term(), {}
+    for number, dimension in enumerate(dimensions):
+        print(f"building {dimension} ...", file=sys.stderr, flush=True)
+        sites[dimension] = build_site(run.do, dimension, f"{ROOT}/{number:02}")
+    run.do(m.CreateSnapshot, ROOT, SNAPSHOT)
+    requests = [(name, site, case) for case in CASES if str(case) in WORST for name, site in sites.items()]
+    assert len(requests) == len(WORST) * len(sites), "a request in WORST has no case"
+    end_s, count = time.monotonic() + seconds, 0
+    for request in cycle(requests):
+        run.send(*request)
+        count += 1
+        if time.monotonic() >= end_s:
+            break
+    for name in sorted(run.pauses_s, key=run.pauses_s.__getitem__, reverse=True)[:SHOWN_MAX]:
+        print(f"{run.pauses_s[name]:7.3f} s  {name}")
+    elections = run.term() - first_term
+    print(f"{count} requests in {count / len(requests):.1f} rounds, {elections} elections")
+    return elections
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--seconds", type=float, default=300.0, help="duration of the loop (default: %(default)s)")
+    default = [name for name in DIMENSIONS if name not in ("plain", "long_tables")]  # `tables` leaves no room for more
+    parser.add_argument("--dimensions", nargs="+", choices=DIMENSIONS, default=default, metavar="NAME")
+    options = parser.parse_args()
+    exit_on_signals()
+    with ClusterUnderTest(chunk_servers=3) as cluster, cluster.client(timeout_s=TIMEOUT_S) as client:
+        ours, theirs = multiprocessing.Pipe()
+        prober = multiprocessing.get_context("spawn").Process(target=probe, args=(cluster.access, theirs), daemon=True)
+        prober.start()
+        theirs.close()
+        try:
+            elections = loop(Run(client, ours), options.dimensions, options.seconds)
+        finally:
+            prober.kill()
+    sys.exit(1 if elections else 0)
+
+
+if __name__ == "__main__":
+    main()
