@@ -15,7 +15,17 @@ from dfs.chunk.storage.direct_io import PAUSE_S, RETRY_COUNT, SLOW_MAX, DirectIo
 from dfs.chunk.streams import DIRECT_READS_MAX
 from dfs.errors import ChunkCorrupt, ConnectionFailed, DfsError, DiskFailed, DiskFull
 from dfs.net.blocking.channel import Channel, expect
-from dfs.net.messages import FinishChunk, WriteChunk, WriteChunkReply, WriteData
+from dfs.net.blocking.local import LocalChannel
+from dfs.net.messages import (
+    ErrorReply,
+    FinishChunk,
+    Message,
+    OpenReplica,
+    OpenReplicaReply,
+    WriteChunk,
+    WriteChunkReply,
+    WriteData,
+)
 from dfs.net.security.auth import ClusterKey, Rights
 from dfs.rules.checksum import BLOCK_SIZE, block_checksums, crc32c, first_bad_block
 from dfs.rules.ids import ChunkHandle, new_chunk_handle
@@ -180,6 +190,27 @@ def test_read_without_a_free_buffer_uses_the_cache(
             stack.enter_context(server.service._direct_reads.slot())
         assert read(channel, write(channel), 0, len(DATA))[1] == DATA
     assert not calls.sizes["preadv"]
+
+
+@pytest.mark.parametrize("is_read", [True, False])
+def test_local_client_gets_the_descriptor_after_the_first_read_or_many_requests(
+    server: LoopbackChunkServer, channel: Channel, calls: DirectCalls, is_read: bool
+) -> None:
+    server.open_local_socket()
+    handle = write(channel)
+    with LocalChannel.enter(server.store.server_id, KEY, soon()) as local:
+
+        def ask() -> Message:
+            local.send(OpenReplica(handle, token(handle, Rights.READ)), soon())
+            return local.receive(soon()).message
+
+        for _ in range(1 if is_read else len(DATA) // BLOCK_SIZE):
+            assert isinstance(ask(), ErrorReply)
+        if is_read:
+            read(channel, handle, 0, len(DATA))
+        assert isinstance(ask(), OpenReplicaReply)
+        os.close(local.take_descriptor())
+    assert not server.service.meter.refused.values()
 
 
 def test_reader_detects_damage_in_a_direct_read(
