@@ -45,7 +45,7 @@ CEILINGS: dict[str, dict[str, int]] = {
     "entries": {"Copy": 5, "SetReplication": 3},
     # Each path is resolved several times, and an atomic command cannot end early.
     "depth": {
-        "UndeleteMany": 32,  # the path of each pruned ancestor is rebuilt, which is quadratic in the depth
+        "UndeleteMany": 32,  # the path of each ancestor is rebuilt, which is quadratic in the depth
         "ApplyPull": 4,
         "CommitMany": 8,
         "CommitTogether": 14,
