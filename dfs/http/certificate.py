@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from dfs.errors import ConfigError
+from dfs.net.security.tls import prefer_fastest_suite
 from dfs.runtime.log import get_logger
 from dfs.system.syscalls import memfd_create
 
@@ -33,6 +34,7 @@ class Certificate:
     def context(self) -> ssl.SSLContext:
         """Return a server context; raise `OSError`, or `ConfigError` if the key needs a password."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        prefer_fastest_suite(context)
         with _as_file(self.chain) as chain, _as_file(self.private_key) as private_key:
             context.load_cert_chain(chain, private_key, _refuse_password)
         return context

@@ -27,15 +27,24 @@ def log(monkeypatch):
     return certificate.log
 
 
-def presented(context, server_name):
-    """Return the certificate that a client receives in a handshake, in PEM format."""
+def connected_client(context, server_name):
     trusting, up, down = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), ssl.MemoryBIO(), ssl.MemoryBIO()
     trusting.check_hostname, trusting.verify_mode = False, ssl.CERT_NONE
     client = trusting.wrap_bio(down, up, server_hostname=server_name)
     for side in (client, context.wrap_bio(up, down, server_side=True)) * 3:
         with suppress(ssl.SSLWantReadError):
             side.do_handshake()
-    return ssl.DER_cert_to_PEM_cert(client.getpeercert(binary_form=True))
+    return client
+
+
+def presented(context, server_name):
+    """Return the certificate that a client receives in a handshake, in PEM format."""
+    return ssl.DER_cert_to_PEM_cert(connected_client(context, server_name).getpeercert(binary_form=True))
+
+
+def test_the_server_chooses_the_fastest_suite(pairs):
+    tls = RenewableContext(CertificateFiles(*pairs[0]).current)
+    assert connected_client(tls.listening, None).cipher()[0] == "TLS_AES_128_GCM_SHA256"
 
 
 @pytest.mark.parametrize("server_name", [None, "s3.example.com"])
