@@ -1,6 +1,7 @@
 """The handlers that undelete. They validate each entry first and then modify the state, and never replace a file."""
 
 import stat
+from collections.abc import Iterator, Sequence
 from itertools import chain, repeat
 from typing import Final, NamedTuple
 
@@ -10,6 +11,7 @@ from dfs.master.state.handlers.content_commands import FAILURE_TEXT_MAX
 from dfs.master.state.handlers.tree_commands import mark_moved, stat_reply
 from dfs.master.state.implicit_directories import mark_implicit
 from dfs.master.state.levels import LEVEL_EMPTIED_DIRECTORIES, LEVEL_EXPIRY, LEVEL_INODES
+from dfs.master.state.operations.batches import Batch
 from dfs.master.state.operations.declarations import Change, mutation
 from dfs.master.state.operations.lookups import LITERAL
 from dfs.master.state.operations.rights import WRITE, Need, Rights, on_path
@@ -102,7 +104,7 @@ def undelete(parts: StateParts, command: m.Undelete) -> m.StatReply:
     new_chunks=None,
     versions=by_handler,
     is_user_change=True,
-    batch="the handler ends it where its budget is spent",
+    batch=Batch("entries", m.UNDELETE_ENTRIES_MAX),  # the handler may end it earlier
 )
 def undelete_many(parts: StateParts, command: m.UndeleteMany) -> m.CommitManyReply:
     if (count := len(command.entries)) > m.UNDELETE_ENTRIES_MAX:
@@ -206,18 +208,21 @@ class _Ancestor(NamedTuple):
 def _former_ancestors(parts: StateParts, entry: Trashed, source: ResolvedPath) -> list[_Ancestor]:
     """Return the directories that were above a deleted node, from the root down."""
     depth = len(components(entry.path))
-    recorded = [_Ancestor(inode, _last_attributes(parts, inode)) for inode in entry.directories[:depth]]
+    recorded = list(_last_states(parts, entry.directories[:depth]))
     unknown = [_Ancestor()] * (depth - len(recorded))
     inside = [_Ancestor(directory.inode, directory.attributes) for directory in source.chain[1:]]
     return recorded + unknown + inside
 
 
-def _last_attributes(parts: StateParts, inode: int) -> Attributes | None:
-    """Return the attributes of a former directory. If it is deleted but not yet freed, it has the latest itself."""
-    path = parts.namespace.path_of(inode)
-    if path is not None and is_detached(path) and (node := parts.namespace.node_at(path)) is not None:
-        return node.attributes
-    return parts.trash.directories.attributes_of(inode)
+def _last_states(parts: StateParts, inodes: Sequence[int]) -> Iterator[_Ancestor]:
+    """Yield nested former directories. One that is deleted but not yet freed has the latest attributes itself."""
+    namespace, deleted = parts.namespace, None
+    for above, inode in zip((None, *inodes), inodes, strict=False):
+        if namespace.index is not None and (name := namespace.index.first(inode)) and name[0] == above:
+            deleted = node_below(deleted, name[1:])  # resolving each from the root would take quadratic time
+        else:
+            deleted = namespace.node_at(path) if (path := namespace.path_of(inode)) and is_detached(path) else None
+        yield _Ancestor(inode, parts.trash.directories.attributes_of(inode) if deleted is None else deleted.attributes)
 
 
 def _finish_ancestors(parts: StateParts, created: list[Directory], ancestors: list[_Ancestor]) -> None:
