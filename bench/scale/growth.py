@@ -4,6 +4,10 @@ Two clusters, each with one master and one chunk server, hold the same trees at 
 of this process and of the gateway, dashboard or mount. Commands run in this process, because their start-up time would
 hide the growth. A job whose ratio is a bit high is repeated, and the lowest times count. The exit code is 1 if a ratio
 stays above 12.
+
+A tree of N "levels" is a chain of N directories with 100 files at its end. Ten times as many directories, each ten
+times as deep, have 100 times the text in their paths. Jobs that name the full path of each directory therefore use
+"levels-above", which varies only the depth: they work on the last directory of the chain, with its 100 files.
 """
 
 import argparse
@@ -44,6 +48,7 @@ FLOOR_S: Final = 0.02  # a shorter time at N is mostly noise, and counts as this
 ATTEMPTS: Final = 3
 CONTENT: Final = b"line\n" * 20
 FILES, FEW, DEPTH, LINKS = "files", "few-files", "levels", "hard-links"  # FEW is for jobs with a request for each file
+ABOVE = "levels-above"
 
 # The commands whose work does not grow with the number of files. `bench scale many_files` measures starts and stops.
 INDEPENDENT: Final = {
@@ -187,16 +192,16 @@ JOBS: Final = [
         "du": lambda at: at.front.du(at.tree),
         "walk": lambda at: list(at.front.walk(at.tree)),
         "glob **": lambda at: at.front.glob(f"{at.tree}/**/1*"),
-        "get": lambda at: at.front.get(at.tree, str(at.out), recursive=True),
         "put": lambda at: at.front.put(str(at.local), at.new, recursive=True),
     }),
+    *calls("fsspec", (FILES, ABOVE), {"get": lambda at: at.front.get(at.tree, str(at.out), recursive=True)}),
     *calls("fsspec", (FILES,), {"cat */*": lambda at: at.front.cat(f"{at.tree}/nested/*/*")}),
-    *calls("mount", ALL, {"find -ls": program("find {front}{tree} -ls")}),
-    *calls("mount", (FEW, DEPTH, LINKS), {
+    *calls("mount", (FILES, ABOVE, LINKS), {"find -ls": program("find {front}{tree} -ls")}),
+    *calls("mount", (FEW, ABOVE, LINKS), {
         "cp -a to it": program("cp -a {local} {front}{new}"),
         "cp -a from it": program("cp -a {front}{tree} {out}"),
     }),
-    *calls("mount", (FEW, DEPTH), {"rm -r": program("rm -r {front}{new}")}, prepare=COPY),
+    *calls("mount", (FEW, ABOVE), {"rm -r": program("rm -r {front}{new}")}, prepare=COPY),
     *calls("s3", ALL, {"ListObjectsV2": list_bucket}),
     *calls("s3", (FILES, DEPTH), {"DeleteObjects": delete_objects}, prepare=COPY),
     *calls("s3", (LINKS,), {"DeleteObjects": delete_objects}, prepare="sync -H {local} dfs:{new}"),
@@ -258,6 +263,7 @@ class Site:
         self.cluster, self.client, self.sizes = cluster, client, sizes
         self._numbers = itertools.count()
         self._names = {shape: self._make_tree(shape, size) for shape, size in sizes.items()}
+        self._names[ABOVE], self.sizes[ABOVE] = [Path(it).name for it in self._names[DEPTH]], sizes[DEPTH]
 
     def _make_tree(self, shape: str, size: int) -> list[str]:
         if shape in (FILES, FEW):
@@ -284,10 +290,12 @@ class Site:
         folder, nodes = self.cluster.folder, self.cluster.local.pids()
         shutil.rmtree(out := folder / "out", ignore_errors=True)
         out.mkdir()
-        new = f"/job-{next(self._numbers)}"
-        at = Place(
-            self.cluster, self.client, front, self._names[job.shape], f"/{job.shape}", folder / job.shape, new, out
-        )
+        tree, new = job.shape, f"/job-{next(self._numbers)}"
+        if job.shape == ABOVE:
+            chain = "/d" * self.sizes[ABOVE]
+            self.client.make_directory(new + chain, parents=True)
+            tree, new = f"{DEPTH}/flat{chain}", f"{new}{chain}/new"
+        at = Place(self.cluster, self.client, front, self._names[job.shape], f"/{tree}", folder / tree, new, out)
         run_commands(job.prepare, at)
         self.client.stat("/")
         gc.collect()
