@@ -211,9 +211,8 @@ class MasterState:
     def _execute(self, command: m.Mutation, handler: Handler, key: m.KeyRecord | None) -> m.Message:
         """Resolve, authorize and apply a mutation; raise its error."""
         parts, declared = self._parts, COMMANDS[type(command)]
-        found = followed(parts, command) if key is None else authorize(parts, key, command)
-        if isinstance(declared.batch, Batch):
-            found = declared.batch.fitting(parts, found)
+        found = declared.fitting(parts, command)
+        found = declared.fitting(parts, followed(parts, found) if key is None else authorize(parts, key, found))
         if declared.needs_seal(found):
             parts.tails.check_sealed(found)
         if self.on_share is not None and declared.shares:

@@ -19,7 +19,8 @@ from dfs.master.state import commands as c
 from dfs.master.state.cluster.backups import DISCARDED_MAX, EXAMINED_MAX, NEWER_COPIES_MAX
 from dfs.master.state.cluster.lineage import SKIP_MAX
 from dfs.master.state.handlers.relocation import ChunkRange, SurveyedHolder
-from dfs.master.state.operations.declarations import OPERATIONS
+from dfs.master.state.operations.batches import Atomic, entry_size
+from dfs.master.state.operations.declarations import COMMANDS, OPERATIONS
 from dfs.master.state.versions import sweeps
 from dfs.net import messages as m
 from dfs.net import parts as p
@@ -28,6 +29,7 @@ from dfs.net.messages.changes import WATCH_RANGES_MAX
 from dfs.net.stamps import stamp_of
 from dfs.rules.feature_level import LEVEL
 from dfs.rules.ids import ChunkHandle, ServerId, new_chunk_handle
+from dfs.rules.work import VERSIONED_FACTOR, WORK_MAX, path_work
 from tests.support.in_process.extreme_states import BATCH, HOLDER, ROOT, SNAPSHOT, STORE_BATCH, Site
 from tests.support.in_process.keys import content
 from tests.support.sample_messages import Sampler
@@ -145,6 +147,17 @@ def _packed(names: str, count: int) -> Callable[[Site], Fields]:
     }
 
 
+def _accepted(kind: type[m.Message], fields: Callable[[Site], Fields]) -> Callable[[Site], Fields]:
+    """Shorten the list of an atomic request to its limit."""
+
+    def shortened(site: Site) -> Fields:
+        found, atomic = fields(site), COMMANDS[kind].batch
+        assert isinstance(atomic, Atomic)
+        return found | {atomic.field: found[atomic.field][: atomic.size_max // entry_size(found[atomic.field][-1])]}
+
+    return shortened
+
+
 def _named(entry: type[msgspec.Struct], count: int = BATCH) -> Callable[[Site], Fields]:
     return lambda site: {"entries": list(map(entry, site.files[:count]))}
 
@@ -161,7 +174,8 @@ def _old_versions(site: Site) -> Fields:
     settings = site.do(m.ListVersioning, site.top).entries[0].settings
     page = site.do(m.ListVersions, site.top, 1, limit=version_expiry.STEP_MAX)
     entries = [m.DeletedVersion(f"{site.top}/{it.path}", version_id=stamp_of(it).version_id) for it in page.entries]
-    return {"root": site.top, "settings": settings, "entries": entries}
+    count = -(-WORK_MAX // (VERSIONED_FACTOR * path_work(entries[0].path)))  # as in a step of the leader
+    return {"root": site.top, "settings": settings, "entries": entries[:count]}
 
 
 def _stored_chunks(site: Site) -> Fields:
@@ -424,6 +438,11 @@ _OF_FILES = [
     *_cases("ReopenTail", _with(_new_tail, path=lambda site: site.sibling)),
     *_cases("CommitTail", _open_tail),
     *_cases("RelocateExtents", _relocated),
+]
+_OF_FILES += [
+    Case(case.kind, f"{case.variant} within the limit".strip(), _accepted(case.kind, case.fields))
+    for case in _OF_FILES
+    if case.kind in COMMANDS and isinstance(COMMANDS[case.kind].batch, Atomic)
 ]
 _OF_CLUSTER = [
     *_cases("TraceExtents", _with(extents=[(it, 0, 1) for it in _handles(BATCH)], origins=_handles(BATCH))),

@@ -113,7 +113,8 @@ def authorize[MessageT: m.Message](parts: StateParts, key: m.KeyRecord, request:
                 _check_undelete(parts, subtree, key, m.Undelete(request.call, entry.path, entry.trash_id))
     except OutsideRoot as error:
         raise _outside(key, next(need for need in needs if need.path == error.path)) from None
-    pairs = list(zip(needs, needs if found is request else declared.needs(found), strict=True))
+    left = needs if found is request else declared.needs(found)  # of a batch, only the first entries may be left
+    pairs = list(zip(needs[: len(left)], left, strict=True))
     for need, resolved in pairs:
         if resolved.path is not None and not subtree.contains(resolved.path):
             raise _outside(key, need)

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from dfs.errors import AccessDenied, DfsError
+from dfs.errors import AccessDenied, DfsError, LimitExceeded
 from dfs.master.state.handlers import tree_steps
 from dfs.master.state.handlers.batch_commands import files_reply
 from dfs.master.state.handlers.tree_commands import check_copied_links, check_subtree
@@ -35,10 +35,11 @@ from dfs.net.attributes import CAPABILITY, SET_IDS, WHITEOUT_MODE, Attributes, i
 from dfs.net.parts import CONTENT_XATTRS, DEVICE_XATTR, NewAttributes, PackedFile
 from dfs.paths import shown
 from dfs.rules import acl
-from dfs.rules.feature_level import LEVEL_DIRECTORY_OWNERS
+from dfs.rules.feature_level import LEVEL_DIRECTORY_OWNERS, LEVEL_WORK_BUDGET
 
 _ACLS: Final = (acl.ACCESS, acl.DEFAULT)
 _DEVICES: Final = (stat.S_IFCHR, stat.S_IFBLK)
+_COPIED_XATTRS_MAX: Final = 200_000  # that one command filters; clients copy a larger tree in steps
 
 
 def is_settable(xattr: str) -> bool:
@@ -120,7 +121,9 @@ def _check_copy(parts: StateParts, key: m.KeyRecord, request: Any, *, is_step: b
             copied = (node for _, node in islice(visible_after(source, request.after), tree_steps.STEP_MAX))
     elif source is not None and (request.recursive or isinstance(source, File)):
         check_subtree(source, request.source)
-        copied = walk(source)
+        copied = list(walk(source))
+        if parts.level >= LEVEL_WORK_BUDGET and sum(len(it.attributes.xattrs) for it in copied) > _COPIED_XATTRS_MAX:
+            raise LimitExceeded(f"{shown(request.source)} has too many extended attributes for one command")
     if any(_is_device(parts, node.attributes.mode, node.attributes.xattrs) for node in copied):
         raise _denied(key, "copy devices from", request.source)
 

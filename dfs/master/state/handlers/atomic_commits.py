@@ -4,7 +4,7 @@ All paths, revisions and the combined quota use are validated before any change.
 `commit_many`, in which none of them can fail any more.
 """
 
-from dfs.errors import InvalidArgument, LimitExceeded, NotADirectory
+from dfs.errors import InvalidArgument, NotADirectory
 from dfs.master.state.handlers.content_commands import (
     attributes_at,
     check_replication,
@@ -16,17 +16,17 @@ from dfs.master.state.handlers.content_commands import (
 )
 from dfs.master.state.handlers.new_content import check_content
 from dfs.master.state.handlers.tree_commands import modification_us
+from dfs.master.state.operations.batches import Atomic
 from dfs.master.state.operations.declarations import Change, mutation
 from dfs.master.state.operations.lookups import follow
 from dfs.master.state.operations.rights import Rights
-from dfs.master.state.parts import SUBTREE_MAX, StateParts
+from dfs.master.state.parts import StateParts
 from dfs.master.state.tree.namespace import ResolvedPath
 from dfs.master.state.tree.nodes import stored_size_of
 from dfs.master.state.tree.quotas import Growth, growths
 from dfs.master.state.versions.rule import Effect
 from dfs.net import messages as m
 from dfs.paths import parent, shown
-from dfs.rules.feature_level import LEVEL_WORK_BUDGET
 
 
 @mutation(
@@ -38,7 +38,7 @@ from dfs.rules.feature_level import LEVEL_WORK_BUDGET
     shares=(),
     new_chunks="chunks",
     versions={"files": Effect.PUT},
-    batch="atomic; at most PACKED_FILES_MAX files, LINKED_NAMES_MAX hard links and SUBTREE_MAX new directories",
+    batch=Atomic("files"),
     is_user_change=True,
 )
 def commit_together(parts: StateParts, command: m.CommitTogether) -> m.CommitManyReply:
@@ -74,8 +74,6 @@ def _validate(parts: StateParts, command: m.CommitTogether) -> None:
         if conflicts := [above for above in new if above in paths]:
             raise NotADirectory(f"{shown(file.path)}: the same request commits {shown(conflicts[-1])} as a file")
         made.update(new)
-        if len(made) > SUBTREE_MAX and parts.level >= LEVEL_WORK_BUDGET:
-            raise LimitExceeded(f"a transaction can create at most {SUBTREE_MAX} directories; create them beforehand")
         names = len(new) + (resolved.node is None)
         size = sum(extent.length for extent in file.extents) * replication
         parts.require_file_size(size)

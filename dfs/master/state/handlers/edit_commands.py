@@ -30,6 +30,7 @@ from dfs.master.state.levels import (
     LEVEL_KEPT_RANGES,
 )
 from dfs.master.state.operations import effects
+from dfs.master.state.operations.batches import Atomic
 from dfs.master.state.operations.declarations import Change, mutation
 from dfs.master.state.operations.lookups import follow
 from dfs.master.state.operations.rights import APPEND, READ, WRITE, Need, Rights, on_path, write_or_append
@@ -278,7 +279,7 @@ def _concat_effects(_parts: StateParts, _sent: m.Concat, found: m.Concat) -> Eff
     shares=["sources"],
     new_chunks=None,
     versions=_concat_effects,
-    batch="atomic; at most CONCAT_SOURCES_MAX files and LINKED_NAMES_MAX hard links",
+    batch=Atomic("sources"),
     is_user_change=True,
 )
 def concat(parts: StateParts, command: m.Concat) -> m.StatReply:

@@ -27,7 +27,7 @@ from dfs.master.state.levels import (
     LEVEL_HIDDEN_UPLOADS,
 )
 from dfs.master.state.operations import effects
-from dfs.master.state.operations.batches import Batch
+from dfs.master.state.operations.batches import Atomic, Batch
 from dfs.master.state.operations.declarations import Change, mutation
 from dfs.master.state.operations.lookups import LITERAL, LITERAL_OR_EMPTY
 from dfs.master.state.operations.rights import LIST, READ, WRITE, Need, Rights, need_to_put, need_unless_upload, on_path
@@ -48,6 +48,7 @@ from dfs.rules.feature_level import LEVEL_USED_DIRECTORIES
 from dfs.rules.partial_names import is_saved_upload
 
 COMPOSE_EXTENTS_MAX = 100_000  # extents that one command copies, not counting shared pages; takes about 0.3 s
+COMPOSE_SIZE_MAX = 20 * m.COMPOSE_RANGES_MAX  # path components of the sources, which are only read
 
 
 def _needs_to_compose(request: m.ComposeFile) -> Sequence[Need]:
@@ -84,7 +85,7 @@ def _with_prunable(deleted: Iterable[str], root_depth: int) -> list[str]:
     shares=["ranges"],
     new_chunks=None,
     versions={"path": Effect.PUT, "removed": Effect.PUT},
-    batch="atomic; at most COMPOSE_RANGES_MAX ranges with COMPOSE_EXTENTS_MAX extents",
+    batch=Atomic("ranges", COMPOSE_SIZE_MAX),
     is_user_change=True,
 )
 def compose_file(parts: StateParts, command: m.ComposeFile) -> m.StatReply:

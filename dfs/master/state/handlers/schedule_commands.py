@@ -150,7 +150,8 @@ def due_schedules(parts: StateParts, now_ms: int) -> Iterator[RunSchedule]:
 def list_schedules(parts: StateParts, query: m.ListSchedules) -> tuple[list[tuple[int, m.ScheduleStatus]], bool]:
     """Return a page of (inode, status) for the schedules at or below a path, and whether more follow."""
     parts.find(query.path)
-    paths = ((parts.namespace.path_of(inode), inode) for inode in {schedule.inode for schedule in parts.schedules})
+    with parts.namespace.reading():
+        paths = [(parts.namespace.path_of(inode), inode) for inode in {it.inode for it in parts.schedules}]
     found = sorted(
         (path, inode)
         for path, inode in paths

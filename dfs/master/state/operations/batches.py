@@ -1,11 +1,14 @@
-"""Ends a batch of independent entries where its work budget is spent. The client sends the rest again."""
+"""Bounds the list of a request. A batch ends where its budget is spent, and an atomic request may be refused.
+
+Resolving paths is work too, and can make them longer, so a request is fitted both before and after that.
+"""
 
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from dfs.errors import Overloaded
+from dfs.errors import LimitExceeded, Overloaded
 from dfs.master.state.parts import StateParts
 from dfs.master.state.tree import budget
 from dfs.master.state.tree.nodes import File, node_below
@@ -13,13 +16,34 @@ from dfs.net import messages as m
 from dfs.net.parts import FileFailure
 from dfs.paths import PATH_SIZE_MAX
 from dfs.rules.feature_level import LEVEL_WORK_BUDGET
-from dfs.rules.work import COMPONENT_WORK, BatchWork
+from dfs.rules.work import COMPONENT_WORK, VERSIONED_FACTOR, BatchWork
 
 # Clients keep a batch within one budget. Those of release 0.7 neither do that nor send the rest again, so the masters
-# allow enough for 1,000 ordinary paths in a versioned directory.
+# allow enough for 1,000 ordinary paths in a versioned directory. Deeper paths and attributes get no such margin.
 _BUDGETS: Final = 4
+_ORDINARY_DEPTH: Final = 48  # a third of this in a versioned directory
+ATOMIC_SIZE_MAX: Final = 25_000  # path components and extended attributes
 _LINK_WORK: Final = 10  # of updating another name of a file, without its components
 _UNFINISHED: Final = "the earlier entries of this request were too much work; send this one again"
+
+
+class Atomic(NamedTuple):
+    """Declares that `field` holds paths, or entries with a `path`, which succeed or fail together."""
+
+    field: str
+    size_max: int = ATOMIC_SIZE_MAX
+
+    def fitting[CommandT: m.Message](self, parts: StateParts, found: CommandT) -> CommandT:
+        """Return the command, or raise `LimitExceeded`."""
+        if (
+            parts.level >= LEVEL_WORK_BUDGET
+            and (size := sum(map(entry_size, getattr(found, self.field)))) > self.size_max
+        ):
+            raise LimitExceeded(
+                f"the {self.field} of this request have {size} path components and extended attributes in total, "
+                f"the limit is {self.size_max}; use fewer at a time"
+            )
+        return found
 
 
 class Batch(NamedTuple):
@@ -29,10 +53,12 @@ class Batch(NamedTuple):
     count_max: int = 1000
 
     def fitting[CommandT: m.Message](self, parts: StateParts, found: CommandT) -> CommandT:
-        """Return a resolved command without the entries that exceed the budget."""
+        """Return a command without the entries that exceed the budget."""
         entries = getattr(found, self.field)
-        if parts.level < LEVEL_WORK_BUDGET or not 1 < len(entries) <= self.count_max:  # the handler refuses too many
+        if parts.level < LEVEL_WORK_BUDGET or len(entries) <= 1:
             return found
+        if len(entries) > self.count_max:
+            raise LimitExceeded(f"request has {len(entries)} {self.field}, the limit is {self.count_max}")
         return replace(found, **{self.field: entries[: _fitting_count(parts, entries)]})
 
     def completed(self, sent: m.Message, applied: m.Message, reply: m.Message) -> m.Message:
@@ -43,13 +69,24 @@ class Batch(NamedTuple):
         return replace(reply, failures=(*reply.failures, *failures))
 
 
+def entry_size(entry: Any) -> int:
+    return max(1, (entry if isinstance(entry, str) else entry.path).count("/")) + _xattr_count(entry)
+
+
+def _xattr_count(entry: object) -> int:
+    attributes = getattr(entry, "attributes", None)
+    return 0 if attributes is None else len(attributes.xattrs)
+
+
 def _fitting_count(parts: StateParts, entries: Sequence[Any]) -> int:
     namespace, work, link_count = parts.namespace, BatchWork(), 0
     for count, entry in enumerate(entries, 1):
         path = entry.path[:PATH_SIZE_MAX]  # it may be invalid
-        work.add(path, is_versioned=parts.versioned.above(path) is not None)
-        if (attributes := getattr(entry, "attributes", None)) is not None:
-            work.total += budget.XATTR_WORK * len(attributes.xattrs)
+        is_versioned, before = parts.versioned.above(path) is not None, work.total
+        work.add(path, is_versioned=is_versioned)
+        if path.count("/") * (VERSIONED_FACTOR if is_versioned else 1) > _ORDINARY_DEPTH:
+            work.total += (_BUDGETS - 1) * (work.total - before)
+        work.total += _BUDGETS * budget.XATTR_WORK * _xattr_count(entry)
         # Beyond their limit, the handlers update no other names, but each may have to keep a version.
         if namespace.has_hard_links and (link_count < budget.LINKED_NAMES_MAX or parts.versioned):
             node = node_below(namespace.root, path.split("/")[1:])

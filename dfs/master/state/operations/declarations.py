@@ -31,7 +31,7 @@ from msgspec.structs import fields as fields_of
 from msgspec.structs import replace
 
 from dfs.master.state.levels import LEVEL_FIRST
-from dfs.master.state.operations.batches import Batch
+from dfs.master.state.operations.batches import Atomic, Batch
 from dfs.master.state.operations.lookups import Lookup
 from dfs.master.state.operations.rights import NODE_ONLY, Rights
 from dfs.master.state.operations.version_effects import Effects, EffectsOf
@@ -101,7 +101,10 @@ class Command(Operation):
     new_chunks: ChunkSelector | None
     versions: Versions
     is_user_change: bool
-    batch: Batch | str = ""
+    batch: Atomic | Batch | str = ""
+
+    def fitting[CommandT: m.Message](self, parts: StateParts, command: CommandT) -> CommandT:
+        return command if isinstance(self.batch, str) else self.batch.fitting(parts, command)
 
     def needs_seal(self, command: m.Message) -> bool:
         return self.seals if isinstance(self.seals, bool) else self.seals(command)
@@ -141,7 +144,7 @@ def mutation[HandlerT: Handler](
     shares: Sequence[Selector],
     new_chunks: str | None,
     versions: Versions,
-    batch: Batch | str = "",
+    batch: Atomic | Batch | str = "",
     is_user_change: bool,
 ) -> Callable[[HandlerT], HandlerT]:
     """Declare the handler of a client's request that changes the replicated state.
@@ -158,7 +161,8 @@ def mutation[HandlerT: Handler](
       receipts for them, assigns handles to the inline ones, and watches their replicas after an election.
     - `versions`: what it does to the content of which names. The file versions that are kept follow from this.
     - `batch`: required if the request has a list. A `Batch` ends where the work budget is spent
-      (dfs.master.state.tree.budget). For any other list, a text says what bounds its work.
+      (dfs.master.state.tree.budget), and an `Atomic` has a size limit. For any other list,
+      a text says what bounds its work.
     - `is_user_change`: whether the command is audited, and counts as a change when a recovery compares copies of the
       state. It is false for what idle clients send.
     """

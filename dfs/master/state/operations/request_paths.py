@@ -4,19 +4,20 @@ The masters resolve them, so resolution is atomic with the request and works for
 only resolved paths, except in the fields that their declarations mark as `LITERAL`.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import msgspec
 
-from dfs.errors import Conflict, LinkLoop, NotADirectory, NotFound, Overloaded
+from dfs.errors import Conflict, LimitExceeded, LinkLoop, NotADirectory, NotFound, Overloaded
 from dfs.master.state.levels import LEVEL_INODES
+from dfs.master.state.operations.batches import Batch
 from dfs.master.state.operations.conflicts import recall_for
-from dfs.master.state.operations.declarations import OPERATIONS
+from dfs.master.state.operations.declarations import COMMANDS, OPERATIONS
 from dfs.master.state.operations.lookups import Lookup, is_set
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.confinement import OutsideRoot, Subtree
-from dfs.master.state.queries.symlinks import follow
+from dfs.master.state.queries.symlinks import LinkBudget, follow
 from dfs.master.state.tree.detached import is_detached
 from dfs.master.state.tree.nodes import File
 from dfs.net import messages as m
@@ -34,6 +35,7 @@ def followed[MessageT: m.Message](parts: StateParts, message: MessageT, key: m.K
 
     Raise `LinkLoop`, `NotFound`, `Conflict` (an inode no longer exists) or `Overloaded` (a path is being restored or
     recalled). Raise `OutsideRoot` if a symbolic link leaves the directory of `key`; an inode outside it does not exist.
+    A batch loses its last entries if their links are too much work. Any other request raises `LimitExceeded`.
     """
     try:
         resolved = _resolved(parts, message, None if key is None else Subtree(parts, key.root))
@@ -62,7 +64,7 @@ def _resolved[MessageT: m.Message](parts: StateParts, message: MessageT, within:
         if isinstance(value, str):
             found: Any = _resolve(parts, message, lookup, value, within)
         else:
-            found = tuple([_item_followed(parts, message, lookup, item, within) for item in value])
+            found = tuple(_items_followed(parts, message, lookup, value, within))
         if found != value:
             changes[field] = found
     if changes and isinstance(message, m.CommitFile) and (number := _implied_revision(parts, message, changes["path"])):
@@ -100,16 +102,25 @@ def _has_inode_path(items: tuple[str | PackedFile, ...]) -> bool:
     return any((item if isinstance(item, str) else item.path).startswith(INODE_MARK) for item in items)
 
 
-def _resolve(parts: StateParts, message: m.Message, lookup: Lookup, path: str, within: Subtree | None) -> str:
+def _resolve(
+    parts: StateParts,
+    message: m.Message,
+    lookup: Lookup,
+    path: str,
+    within: Subtree | None,
+    budget: LinkBudget | None = None,
+) -> str:
     """Resolve one path of a request. A symbolic link that is addressed directly by inode is never followed."""
     is_bare, requested = False, path
     if path.startswith(INODE_MARK) and parts.level >= LEVEL_INODES:
         path, is_bare = _from_inode(parts, message, lookup, path, within)
+        if budget is not None:
+            budget.spend(path.count("/"))
     parts.require_settled(path, is_shallow=is_set(message, lookup.is_shallow), skips_sweeps=lookup.skips_sweeps)
     if parts.has_links and not is_bare and not (parts.namespace.has_versions and split_version(path)):
         is_followed = lookup.follows and not (lookup.unless and getattr(message, lookup.unless))
         try:
-            path = follow(parts, path, is_followed, ROOT if within is None else within.root)
+            path = follow(parts, path, is_followed, ROOT if within is None else within.root, budget)
         except OutsideRoot:
             raise OutsideRoot(requested) from None
         if parts.level >= LEVEL_INODES and is_detached(path):  # a link to `/` followed by a component with NUL
@@ -139,16 +150,25 @@ def _from_inode(
     return found, True
 
 
-def _item_followed(
-    parts: StateParts, message: m.Message, lookup: Lookup, file: str | PackedFile, within: Subtree | None
-) -> str | PackedFile:
-    """Resolve one of several paths, or the path of one file of a multi-file commit."""
-    if isinstance(file, str):
-        return _resolve(parts, message, lookup, file, within)
-    try:
-        path = _resolve(parts, message, lookup, file.path, within)
-    except LinkLoop, NotFound:
-        if isinstance(message, m.CommitTogether) or (file.path.startswith(INODE_MARK) and parts.level >= LEVEL_INODES):
+def _items_followed(
+    parts: StateParts, message: m.Message, lookup: Lookup, items: Sequence[str | PackedFile], within: Subtree | None
+) -> Iterator[str | PackedFile]:
+    """Resolve several paths, or the paths of a multi-file commit."""
+    declared = COMMANDS.get(type(message))
+    budget = None if declared is None else LinkBudget(parts.level)
+    for index, file in enumerate(items):
+        if isinstance(file, str):
+            yield _resolve(parts, message, lookup, file, within, budget)
+            continue
+        try:
+            path = _resolve(parts, message, lookup, file.path, within, budget)
+        except LimitExceeded:
+            if index and declared is not None and isinstance(declared.batch, Batch):
+                return
             raise
-        return file  # the handler fails this file and commits the others
-    return file if path is file.path else msgspec.structs.replace(file, path=path)
+        except LinkLoop, NotFound:
+            is_at_inode = file.path.startswith(INODE_MARK) and parts.level >= LEVEL_INODES
+            if is_at_inode or isinstance(message, m.CommitTogether):
+                raise
+            path = file.path  # the handler fails this file and commits the others
+        yield file if path is file.path else msgspec.structs.replace(file, path=path)

@@ -36,6 +36,7 @@ def summarize_edits(parts: StateParts, query: m.SummarizeEdits) -> m.EditSummary
 
 def plan_pins(parts: StateParts, inodes: Iterable[int], holder: bytes = b"") -> commands.PinInodes | None:
     """Return the command that keeps these open files after deletion, or None if no command is needed."""
-    nameless = tuple(inode for inode in inodes if parts.namespace.unlinked_name(inode) is not None)
+    with parts.namespace.reading():
+        nameless = tuple(inode for inode in inodes if parts.namespace.unlinked_name(inode) is not None)
     is_needed = nameless or not parts.unlinked.is_lease_fresh or parts.unlinked.retained.has_holder(holder)
     return commands.PinInodes(nameless, holder) if is_needed else None

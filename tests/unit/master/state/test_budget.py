@@ -4,16 +4,17 @@ import pytest
 
 from dfs.client.calls.batches import in_batches, outcomes_of
 from dfs.errors import Overloaded
-from dfs.master.state.handlers import atomic_commits
+from dfs.master.state.operations.batches import ATOMIC_SIZE_MAX
 from dfs.master.state.tree import budget
 from dfs.net import messages as m
-from dfs.net.parts import PackedFile
+from dfs.net.parts import NewAttributes, PackedFile
 from dfs.rules.feature_level import LEVEL, LEVEL_PREVIOUS
 from tests.support.in_process.single_master import Master
 
 pytestmark = pytest.mark.long
 
 PATHS = [f"/b/{number}/d/f" for number in range(5)]
+DEEP = "/a" * 500
 
 
 @pytest.fixture
@@ -74,11 +75,43 @@ def test_full_ordinary_batch_of_an_older_client_is_finished():
     assert not commit(master, paths).failures
 
 
-def test_transaction_that_creates_too_many_directories_changes_nothing(monkeypatch):
-    monkeypatch.setattr(atomic_commits, "SUBTREE_MAX", 10)
+def test_ordinary_transaction_is_accepted():
     master = Master()
-    assert commit(master, PATHS, m.CommitTogether).code == "limit_exceeded"
-    assert master.stat("/").directory_count == 0
+    master.do(m.MakeDirectory, "/b")
+    master.do(m.SetVersioning, "/b", m.VersioningSettings(m.VersioningState.ENABLED))
+    attributes = NewAttributes(xattrs=tuple((f"user.{number}", b"") for number in range(5)))
+    files = tuple(PackedFile(f"/b/{'d/' * 18}{it}", (), attributes=attributes) for it in range(m.PACKED_FILES_MAX))
+    assert not master.do(m.CommitTogether, (), files, 1, True, True).failures
+
+
+def linked_master(level, target):
+    master = Master(level)
+    master.do(m.MakeDirectory, DEEP, True)
+    master.do(m.CreateFile, "/link", link=target.encode())
+    return master
+
+
+@pytest.mark.parametrize("directory", [DEEP, "/link"])
+@pytest.mark.parametrize("level", [LEVEL, LEVEL_PREVIOUS])
+def test_transaction_of_too_many_components_is_refused_from_the_new_level_on(level, directory):
+    master = linked_master(level, DEEP)
+    paths = [f"{directory}/{number}" for number in range(ATOMIC_SIZE_MAX // DEEP.count("/"))]
+    reply = commit(master, paths, m.CommitTogether)
+    assert getattr(reply, "code", "") == ("limit_exceeded" if level == LEVEL else "")
+    assert master.stat(DEEP).file_count == (0 if level == LEVEL else len(paths))
+
+
+@pytest.mark.parametrize("level", [LEVEL, LEVEL_PREVIOUS])
+def test_batch_ends_where_its_links_are_too_much_work(level):
+    master = linked_master(level, "./" * 2000 + "a")
+    left = unfinished(commit(master, [f"/link/{number}" for number in range(50)]))
+    assert left == list(range(19 if level == LEVEL else 50, 50))
+    assert master.stat("/a").file_count == 50 - len(left)
+
+
+def test_path_whose_links_are_too_much_work_is_refused():
+    master = linked_master(LEVEL, DEEP + "/../a" * 500)
+    assert master.send(m.CreateFile, "/link/f").code == "limit_exceeded"
 
 
 @pytest.mark.usefixtures("small_budget")
