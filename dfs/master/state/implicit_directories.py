@@ -3,6 +3,7 @@
 from dfs.errors import MISSING_ROOT, InvalidArgument, NotADirectory, NotFound
 from dfs.master.state.levels import LEVEL_EMPTIED_DIRECTORIES
 from dfs.master.state.parts import StateParts
+from dfs.master.state.tree.link_batch import LinkBatch
 from dfs.master.state.tree.namespace import ResolvedPath
 from dfs.master.state.tree.nodes import Directory, File, Node
 from dfs.net.attributes import Attributes, make_attributes, without_content_xattrs
@@ -56,6 +57,7 @@ class Pruner:
     def __init__(self, parts: StateParts, root_depth: int) -> None:
         self._parts, self._root_depth = parts, root_depth
         self._marks_emptied = parts.level >= LEVEL_EMPTIED_DIRECTORIES
+        self.links: LinkBatch | None = None  # set while the command defers the update of other hard links
 
     def delete_key(self, resolved: ResolvedPath, *, skip_trash: bool) -> None:
         """Make a directory stop being a key. It is removed as soon as it is empty, unless someone relies on it."""

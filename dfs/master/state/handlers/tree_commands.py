@@ -4,6 +4,7 @@ Each handler validates first and then modifies the state, so a handler that rais
 """
 
 from collections.abc import Sequence
+from functools import partial
 
 from dfs import errors
 from dfs.master.state import error_texts
@@ -40,6 +41,7 @@ from dfs.master.state.queries.statuses import status_of
 from dfs.master.state.tree.copies import Copier, is_linked, without_histories
 from dfs.master.state.tree.detached import is_detached
 from dfs.master.state.tree.key_trash import yielding_account
+from dfs.master.state.tree.link_batch import LinkBatch
 from dfs.master.state.tree.namespace import ResolvedPath, files_below
 from dfs.master.state.tree.nodes import NANOSECONDS, Directory, File, Node, count_nodes, stored_size_of, time_us
 from dfs.master.state.tree.path_bounds import check_names
@@ -132,14 +134,16 @@ def remove_directory(parts: StateParts, command: m.RemoveDirectory) -> m.Done:
     versions={"path": Effect.DELETE},
     is_user_change=True,
 )
-def delete(parts: StateParts, command: m.Delete) -> m.DeleteReply:
+def delete(parts: StateParts, command: m.Delete, links: LinkBatch | None = None) -> m.DeleteReply:
     """Move a subtree to the trash in O(depth), or discard it if the trash is skipped or disabled.
 
     If a file has other live hard links, the trash gets a copy, because a name there would still count as a link.
     """
     if command.yields_to:
         check_key_name(command.yields_to)
-    resolved, node = existing(parts, command.path)
+    resolved, node = existing(parts, command.path, with_aliases=links is None)
+    has_other_names = links.is_spare(resolved) if links else any(not is_detached(it.path) for it in resolved.aliases)
+    discard = links.release if links and has_other_names else partial(parts.namespace.discard, now_us=parts.now_us)
     require_expected(command.path, node, command.inode, command.version)
     if resolved.is_root:
         raise errors.InvalidArgument("the root directory cannot be removed")
@@ -147,17 +151,16 @@ def delete(parts: StateParts, command: m.Delete) -> m.DeleteReply:
         raise errors.IsADirectory(error_texts.REMOVING_DIRECTORY(path=shown(command.path)))
     kind, file_count = (Kind.FILE, 1) if isinstance(node, File) else (Kind.DIRECTORY, node.file_count)
     parts.require_removable(command.path, "removed")
-    has_other_names = any(not is_detached(one.path) for one in resolved.aliases)
     if has_other_names:
         file_count = 0
     skips_link = has_other_names and parts.level < LEVEL_TRASHED_DIRECTORIES
     if command.skip_trash or not parts.trash_keep_ms or skips_link:
-        parts.namespace.discard(resolved, parts.now_us)
+        discard(resolved)
         parts.forget_directory(command.path, node)
         return m.DeleteReply(kind, file_count, saturated(node.size), 0, 0, parts.now_us)
     if has_other_names:
         trash_id = parts.namespace.copy_to_trash(resolved, parts.clock_ms)
-        parts.namespace.discard(resolved, parts.now_us)
+        discard(resolved)
     else:
         trash_id = parts.namespace.move_to_trash(resolved, parts.now_us, parts.clock_ms)
     if command.yields_to:

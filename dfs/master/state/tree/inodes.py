@@ -11,7 +11,7 @@ files would need a Raft entry for each open, and FUSE reports no open for workin
 """
 
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from typing import Final, NamedTuple
 
 import msgspec
@@ -49,9 +49,15 @@ class InodeIndex:
     def __init__(self) -> None:
         self._firsts = [0]  # the lowest inode number that belongs in each block
         self._blocks = [b"\0"]
+        self.watched: Container[int] = ()  # reset when one of these inodes gains or loses a name
+
+    def _block_to_change(self, inode: int) -> int:
+        if inode in self.watched:
+            self.watched = ()
+        return bisect_right(self._firsts, inode) - 1
 
     def add(self, inode: int, parent: int, name: str) -> None:
-        number = bisect_right(self._firsts, inode) - 1
+        number = self._block_to_change(inode)
         block = self._blocks[number] = self._blocks[number] + b"%x/%x/%s\0" % (inode, parent, name.encode())
         if len(block) > BLOCK_SIZE_MAX:
             self._split(number, inode)
@@ -72,7 +78,7 @@ class InodeIndex:
 
     def remove(self, inode: int, parent: int, name: str) -> None:
         """Remove an existing name of an inode. An index block that has become small is merged into its predecessor."""
-        number = bisect_right(self._firsts, inode) - 1
+        number = self._block_to_change(inode)
         head, found, tail = self._blocks[number].partition(b"\0%x/%x/%s\0" % (inode, parent, name.encode()))
         assert found, f"the index has no row for inode {inode} as {name!r} in {parent}"
         block = self._blocks[number] = head + b"\0" + tail

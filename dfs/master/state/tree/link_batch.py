@@ -1,5 +1,6 @@
 """Add and remove many hard links in one command, and update the other names of each file only once."""
 
+from dfs.master.state.tree.detached import is_detached
 from dfs.master.state.tree.namespace import Namespace, ResolvedPath
 from dfs.master.state.tree.nodes import File
 
@@ -10,6 +11,8 @@ class LinkBatch:
     def __init__(self, namespace: Namespace, now_us: int) -> None:
         self._namespace, self._now_us = namespace, now_us
         self._counts: dict[int, int] = {}  # of names, by inode
+        self._live_counts: dict[int, int] = {}  # of the files that were passed to `is_spare`
+        self.alias_count = 0  # names that `is_spare` has resolved, and that `finish` updates
         self._changed: dict[int, None] = {}  # inodes, in order
 
     def count(self, name: ResolvedPath) -> int:
@@ -37,6 +40,24 @@ class LinkBatch:
         else:
             namespace.discard(name, self._now_us)
 
+    def is_spare(self, name: ResolvedPath) -> bool:
+        """Whether a live name is one of several. Until `finish`, only `release` may change their number."""
+        if not isinstance(file := name.node, File) or file.link_count == 1:
+            return False
+        if file.inode not in self._live_counts:
+            aliases = self._namespace.locate(name.path).aliases
+            self._live_counts[file.inode] = 1 + sum(not is_detached(it.path) for it in aliases)
+            self.alias_count += len(aliases)
+        elif file.inode in self._changed:
+            file.ctime_us = self._now_us  # for its copy in the trash
+        return self._live_counts[file.inode] > 1
+
+    def release(self, name: ResolvedPath) -> None:
+        """Remove a name for which `is_spare` is true."""
+        self._namespace.sharing.release(file := self._namespace.unlink(name, self._now_us))
+        self._live_counts[file.inode] -= 1
+        self._changed[file.inode] = None
+
     def finish(self) -> None:
         for inode in self._changed:
             if (path := self._namespace.path_of(inode)) is not None:
@@ -44,3 +65,4 @@ class LinkBatch:
                 assert name.node is not None, "an indexed path does not exist"
                 name.node.ctime_us = self._now_us
                 self._namespace.changed(name)
+        self._counts, self._live_counts, self._changed = {}, {}, {}

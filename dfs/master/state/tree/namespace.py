@@ -12,8 +12,10 @@ copies a change to the others, so totals, chunk references and snapshots need no
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice
+
+from msgspec import structs
 
 from dfs.errors import InvalidName, NotADirectory, NotFound, ReadOnly
 from dfs.master.state import error_texts
@@ -27,7 +29,7 @@ from dfs.master.state.tree.detached import (
     unlinked_path,
 )
 from dfs.master.state.tree.inodes import DETACHED, ROOT_INODE, InodeIndex
-from dfs.master.state.tree.nodes import Directory, File, Node, account, node_below
+from dfs.master.state.tree.nodes import Directory, EntryTable, File, Node, account, node_below
 from dfs.master.state.tree.sharing import Sharing
 from dfs.master.state.tree.tails import TailTable
 from dfs.master.state.tree.trash import Trash, Trashed
@@ -78,6 +80,38 @@ class ResolvedPath:
         """Return the existing parent directory of a live path other than the root."""
         path = self.path.rpartition("/")[0]
         return ResolvedPath(path or ROOT, self.chain[:-1], (), path.rpartition("/")[2], self.chain[-1])
+
+
+class _KnownLinks:
+    """All names of one file, live and resolved for writing, so that the next change need not resolve them again.
+
+    They are current until the file or an ancestor gains or loses a name, or until anything on their paths may be
+    shared. A shared entry table has several sharers, and copying it advances the generation of the share counts.
+    """
+
+    def __init__(self, inode: int, index: InodeIndex, sharing: Sharing) -> None:
+        self.names: dict[str, ResolvedPath] = {}  # by path, oldest first; the values must not be modified
+        self.inode, self._index = inode, index
+        self._counts, self._generation = sharing.counts, sharing.counts.generation
+        self._tables: dict[Directory, EntryTable[Node]] = {}  # of the ancestors
+        self._watched = {inode}
+
+    @property
+    def is_current(self) -> bool:
+        is_unchanged = self._index.watched is self._watched and self._counts.generation == self._generation
+        return is_unchanged and all(it.entries is table and table.sharers == 1 for it, table in self._tables.items())
+
+    def add(self, name: ResolvedPath) -> None:
+        """Follow the index, which has gained this name."""
+        if name.chain[-1] not in self._tables:
+            self._tables.update((it, it.entries) for it in name.chain)
+            self._watched.update(it.inode for it in name.chain)
+        self.names[name.path], self._index.watched = name, self._watched
+
+    def remove(self, path: str) -> None:
+        """Follow the index, which has lost this name."""
+        del self.names[path]
+        self._index.watched = self._watched
 
 
 def walk(node: Node) -> Iterator[Node]:
@@ -137,6 +171,7 @@ class Namespace:
         self._are_owners_inherited = False
         self._chains: _Chains | None = None  # see `remembering_directories`
         self._read_chains: _Chains | None = None  # see `reading`
+        self._known_links: _KnownLinks | None = None  # of the last file with hard links that was resolved for writing
         # Called with the path of each linked subtree that brings directories, its root, and the ancestors created.
         self.on_directories: Callable[[str, Node, int], None] | None = None
         self.has_hard_links = False  # until one exists, batches skip looking for them
@@ -195,14 +230,31 @@ class Namespace:
         check: Callable[[str], None] | None = None,
     ) -> ResolvedPath:
         node = resolved.node
-        if isinstance(node, File) and node.link_count > 1:
-            others = [other for other in self.paths_of(node.inode) if other != resolved.path]
-            if check is not None:
-                for other in others:
-                    check(other)
-            chains: _Chains = {}
-            resolved.aliases = [self._walk(other, components(other), False, unshare, chains) for other in others]
+        if not isinstance(node, File) or node.link_count == 1:
+            return resolved
+        if check is not None:
+            for path in self.paths_of(node.inode):
+                if path != resolved.path:
+                    check(path)
+        names = self._resolve_names(node.inode, unshare)
+        names.pop(resolved.path, None)
+        resolved.aliases = list(names.values())
         return resolved
+
+    def _resolve_names(self, inode: int, unshare: Callable[[Directory], None] | None) -> dict[str, ResolvedPath]:
+        if (known := self._current_links(inode)) is not None:
+            return known.names.copy()
+        chains: _Chains = {}
+        names = {path: self._walk(path, components(path), False, unshare, chains) for path in self.paths_of(inode)}
+        if unshare is not None and self.index is not None and not any(map(is_detached, names)):
+            self._known_links = _KnownLinks(inode, self.index, self.sharing)
+            for name in names.values():
+                self._known_links.add(name)
+        return names
+
+    def _current_links(self, inode: int) -> _KnownLinks | None:
+        known = self._known_links
+        return known if known is not None and known.inode == inode and known.is_current else None
 
     def look(self, path: str, *, parents: bool = False, with_aliases: bool = False) -> ResolvedPath:
         """Resolve a path for reading."""
@@ -349,7 +401,8 @@ class Namespace:
 
     def paths_of(self, inode: int) -> list[str]:
         """Return all paths of an inode, live ones first. The list is empty if the inode has been released."""
-        return sorted(self._paths(inode), key=is_detached)
+        known = self._current_links(inode)
+        return sorted(self._paths(inode), key=is_detached) if known is None else list(known.names)
 
     def path_of(self, inode: int) -> str | None:
         """Return the first of `paths_of`, or None, without resolving the names after it."""
@@ -431,7 +484,10 @@ class Namespace:
             resolved.chain.append(directory)
         resolved.missing = ()
         node.inode = node.inode or self.allocate_id()
+        known = self._current_links(node.inode)
         self._link(resolved, resolved.name, node, now_us)
+        if known is not None and not is_detached(resolved.path):
+            known.add(ResolvedPath(resolved.path, resolved.chain.copy(), (), resolved.name, node))
         if resolved.chain[-1].extend_bounds(resolved.name, node):
             self.propagate_bounds(resolved)
         resolved.node = node
@@ -476,7 +532,10 @@ class Namespace:
         if not node.attributes.is_regular and self._records_moves(resolved):
             self.moves.append((resolved.path, node.attributes))
         if self.index is not None:
+            known = self._current_links(node.inode)
             self.index.remove(node.inode, parent.inode, resolved.name)
+            if known is not None:
+                known.remove(resolved.path)
             self.changes.append((parent.inode, resolved.name, node.inode))
         return node
 
@@ -500,9 +559,9 @@ class Namespace:
             self.sharing.release(node)
         elif aliases and not is_detached(aliases[0].path):
             self.sharing.release(node)
-            survivor = aliases[0]
+            survivor = replace(aliases[0], aliases=aliases[1:])
             assert survivor.node is not None, "an indexed path does not exist"
-            survivor.aliases, survivor.node.ctime_us = aliases[1:], now_us
+            survivor.node.ctime_us = now_us
             self.changed(survivor)
         else:
             self.keep_unlinked(resolved.path, node)
@@ -599,13 +658,23 @@ class Namespace:
             self.changes.append((0, "", node.inode))
         if isinstance(node, File):
             node.link_count = 1 + len(resolved.aliases)
-            for alias in resolved.aliases:
-                assert isinstance(alias.node, File), "an indexed path does not exist"
-                is_resized = (alias.node.size, alias.node.replication) != (node.size, node.replication)
-                if is_resized:
-                    account(alias.chain, alias.node, -1)
-                    account(alias.chain, node, 1)
-                self.sharing.assign(alias.node, node)
+            if resolved.aliases:
+                self._copy_to_aliases(node, resolved.aliases)
+
+    def _copy_to_aliases(self, file: File, aliases: Sequence[ResolvedPath]) -> None:
+        first, ctime_us, link_count = aliases[0].node, file.ctime_us, file.link_count
+        assert isinstance(first, File), "an indexed path does not exist"
+        relinked = structs.replace(file, ctime_us=first.ctime_us, link_count=first.link_count)
+        for alias in aliases:
+            record = alias.node
+            assert isinstance(record, File), "an indexed path does not exist"
+            if record == relinked:  # no other field differs, as after link(2) or unlink(2)
+                record.ctime_us, record.link_count = ctime_us, link_count
+                continue
+            if (record.size, record.replication) != (file.size, file.replication):
+                account(alias.chain, record, -1)
+                account(alias.chain, file, 1)
+            self.sharing.assign(record, file)
 
     def set_content(self, resolved: ResolvedPath, content: File) -> File:
         """Replace a file's extents, attributes and times with those of `content`, keeping its inode.

@@ -12,10 +12,11 @@ _SHARDS: Final = 61  # keeps the pause of a dict resize short; prime, because ad
 class ShareCounts:
     """The number of holders beyond the first, by object identity. Tables hold blocks, and blocks hold nodes."""
 
-    __slots__ = ("_shards",)
+    __slots__ = ("_shards", "generation")
 
     def __init__(self) -> None:
         self._shards: tuple[dict[int, int], ...] = tuple({} for _ in range(_SHARDS))
+        self.generation = 0  # increases whenever an object may have gained a holder
 
     def __contains__(self, item: object) -> bool:
         """Whether an object has more than one holder."""
@@ -25,6 +26,7 @@ class ShareCounts:
     def add(self, items: Iterable[object]) -> None:
         """Add one holder to each object."""
         shards = self._shards
+        self.generation += 1
         for key in map(id, items):
             shard = shards[key % _SHARDS]
             shard[key] = shard.get(key, 0) + 1
