@@ -54,6 +54,8 @@ FIRST_ID = 2  # the first inode or revision number to be allocated; the root has
 _NAMES_EXAMINED = 8  # by `unlinked_name`, whose cost must not grow with the number of hard links
 
 type _Chains = dict[str, list[Directory]]  # the directories from the root down to each of some paths
+type _Prefixes = dict[int, tuple[str, int]]  # by directory: the prefix of it or of a descendant, and its own length
+_TOP_PREFIXES: _Prefixes = {ROOT_INODE: (ROOT, len(ROOT)), DETACHED: (INODE_MARK, len(INODE_MARK))}
 
 
 @dataclass(slots=True)
@@ -142,6 +144,20 @@ def descend(root: Directory, parts: Sequence[str], path: str) -> Node:
     return node
 
 
+def _prefix_of(directory: int, index: InodeIndex, known: _Prefixes) -> str:
+    """Return how the paths of a directory's entries begin, or "" in an expired tree. Add its ancestors to `known`."""
+    top, below = directory, []
+    while top not in known and top > ROOT_INODE and (above := index.first(top)):
+        below.append((top, above[1] + "/"))
+        top = above[0]
+    text, length = known.get(top) or _TOP_PREFIXES.get(top, ("", 0))
+    text = text[:length] + "".join([name for _, name in reversed(below)]) if text else ""
+    for inode, name in reversed(below):
+        length += len(name)
+        known[inode] = text, length
+    return text
+
+
 class Namespace:
     """The live directory tree, the trash, and the deleted files that may still be open (the unlinked list).
 
@@ -171,6 +187,7 @@ class Namespace:
         self._are_owners_inherited = False
         self._chains: _Chains | None = None  # see `remembering_directories`
         self._read_chains: _Chains | None = None  # see `reading`
+        self._read_prefixes: _Prefixes | None = None
         self._known_links: _KnownLinks | None = None  # of the last file with hard links that was resolved for writing
         # Called with the path of each linked subtree that brings directories, its root, and the ancestors created.
         self.on_directories: Callable[[str, Node, int], None] | None = None
@@ -319,11 +336,11 @@ class Namespace:
     @contextmanager
     def reading(self) -> Iterator[None]:
         """Enclose lookups between which nothing is resolved for writing, so that they resolve each directory once."""
-        self._read_chains = {}
+        self._read_chains, self._read_prefixes = {}, {}
         try:
             yield
         finally:
-            self._read_chains = None
+            self._read_chains = self._read_prefixes = None
 
     def _split(self, path: str) -> Sequence[str]:
         if self.index is None:
@@ -422,17 +439,10 @@ class Namespace:
             yield ROOT
             return
         assert self.index is not None, "inodes are not indexed before feature level 3"
-        prefixes: dict[int, str] = {}  # by directory; "" if it is in an expired tree
+        prefixes = {} if self._read_prefixes is None else self._read_prefixes
         for parent, name in self.index.entries(inode):
-            if parent not in prefixes:
-                top, names = parent, [""]
-                while top > ROOT_INODE and (above := self.index.first(top)):
-                    top = above[0]
-                    names.append(above[1])
-                start = ROOT if top == ROOT_INODE else INODE_MARK
-                prefixes[parent] = start + "/".join(reversed(names)) if top in (ROOT_INODE, DETACHED) else ""
-            if prefixes[parent]:
-                yield prefixes[parent] + name
+            if prefix := _prefix_of(parent, self.index, prefixes):
+                yield prefix + name
 
     def unlinked_name(self, inode: int) -> str | None:
         """Return the internal path of a deleted file that must be kept while it is open.
