@@ -131,7 +131,8 @@ def relocate_extents(parts: StateParts, command: RelocateExtents) -> RelocatedEx
     elif chunk.handle not in parts.chunks:
         raise Conflict(f"chunk {id_text(chunk.handle)} was released before all files were repointed to it")
     editor = _Editor(parts, chunk, relocation, skips_held=command.is_background)
-    changed = tuple([index for index, holder in enumerate(command.holders) if editor.repoint(holder)])
+    with parts.namespace.reading():  # the records are edited in place, and no name changes
+        changed = tuple([index for index, holder in enumerate(command.holders) if editor.repoint(holder)])
     if changed:
         count_change(parts, is_rewrite=True)
     return RelocatedExtents(changed)
