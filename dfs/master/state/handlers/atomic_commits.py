@@ -4,7 +4,7 @@ All paths, revisions and the combined quota use are validated before any change.
 `commit_many`, in which none of them can fail any more.
 """
 
-from dfs.errors import InvalidArgument, NotADirectory
+from dfs.errors import InvalidArgument, LimitExceeded, NotADirectory
 from dfs.master.state.handlers.content_commands import (
     attributes_at,
     check_replication,
@@ -27,6 +27,9 @@ from dfs.master.state.tree.quotas import Growth, growths
 from dfs.master.state.versions.rule import Effect
 from dfs.net import messages as m
 from dfs.paths import parent, shown
+from dfs.rules.feature_level import LEVEL_WORK_BUDGET
+
+NEW_DIRECTORIES_MAX = 5_000
 
 
 @mutation(
@@ -74,6 +77,8 @@ def _validate(parts: StateParts, command: m.CommitTogether) -> None:
         if conflicts := [above for above in new if above in paths]:
             raise NotADirectory(f"{shown(file.path)}: the same request commits {shown(conflicts[-1])} as a file")
         made.update(new)
+        if len(made) > NEW_DIRECTORIES_MAX and parts.level >= LEVEL_WORK_BUDGET:
+            raise LimitExceeded(f"a transaction can create at most {NEW_DIRECTORIES_MAX} directories")
         names = len(new) + (resolved.node is None)
         size = sum(extent.length for extent in file.extents) * replication
         parts.require_file_size(size)

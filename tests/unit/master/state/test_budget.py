@@ -4,6 +4,7 @@ import pytest
 
 from dfs.client.calls.batches import in_batches, outcomes_of
 from dfs.errors import Overloaded
+from dfs.master.state.handlers import atomic_commits
 from dfs.master.state.operations.batches import ATOMIC_SIZE_MAX
 from dfs.master.state.tree import budget
 from dfs.net import messages as m
@@ -73,6 +74,13 @@ def test_full_ordinary_batch_of_an_older_client_is_finished():
     master.do(m.SetVersioning, "/b", m.VersioningSettings(m.VersioningState.ENABLED))
     paths = [f"/b/{'d/' * 12}{number // 4}/{number}" for number in range(m.PACKED_FILES_MAX)]
     assert not commit(master, paths).failures
+
+
+def test_transaction_that_creates_too_many_directories_changes_nothing(monkeypatch):
+    monkeypatch.setattr(atomic_commits, "NEW_DIRECTORIES_MAX", 10)
+    master = Master()
+    assert commit(master, PATHS, m.CommitTogether).code == "limit_exceeded"
+    assert master.stat("/").directory_count == 0
 
 
 def test_ordinary_transaction_is_accepted():
