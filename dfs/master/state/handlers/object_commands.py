@@ -27,7 +27,7 @@ from dfs.master.state.levels import (
     LEVEL_HIDDEN_UPLOADS,
 )
 from dfs.master.state.operations import effects
-from dfs.master.state.operations.batches import Atomic, Batch
+from dfs.master.state.operations.batches import Atomic, Batch, defers_links
 from dfs.master.state.operations.declarations import Change, mutation
 from dfs.master.state.operations.lookups import LITERAL, LITERAL_OR_EMPTY
 from dfs.master.state.operations.rights import LIST, READ, WRITE, Need, Rights, need_to_put, need_unless_upload, on_path
@@ -35,6 +35,7 @@ from dfs.master.state.parts import SUBTREE_MAX, StateParts
 from dfs.master.state.queries.files import require_content
 from dfs.master.state.tree.budget import LINKED_NAMES_MAX
 from dfs.master.state.tree.file_walk import visible_in
+from dfs.master.state.tree.link_batch import LinkBatch
 from dfs.master.state.tree.namespace import ResolvedPath
 from dfs.master.state.tree.nodes import Directory, File, Node, count_nodes, node_below, stored_size_of
 from dfs.master.state.tree.quotas import Growth, growths
@@ -257,16 +258,22 @@ def delete_each(
     for entry in command.entries:
         require_root(parts, entry.path, command.root_depth)
     pruner, failures, link_count = Pruner(parts, command.root_depth), [], 0
+    links = LinkBatch(parts.namespace, parts.now_us)
     with parts.namespace.remembering_directories():
-        for index in range(len(command.entries)):
+        for index, entry in enumerate(command.entries):
+            pruner.links = links if defers_links(parts, entry) else None
+            if pruner.links is None:
+                links.finish()
             try:
-                if link_count >= LINKED_NAMES_MAX:
+                if link_count + links.alias_count >= LINKED_NAMES_MAX:
                     raise errors.Overloaded("the earlier files of this request had too many hard links; try again")
-                link_count += delete(index, pruner)
+                updated_count = delete(index, pruner)
+                link_count += 0 if pruner.links else updated_count
             except errors.NotADirectory as error:
                 failures.append(FileFailure(index, errors.NotFound.code, error.message[:FAILURE_TEXT_MAX]))
             except errors.DfsError as error:
                 failures.append(FileFailure(index, error.code, error.message[:FAILURE_TEXT_MAX]))
+        links.finish()
     return tuple(failures)
 
 
@@ -295,11 +302,12 @@ def _require_no_objects(parts: StateParts, root: str, hidden: str) -> None:
 def delete_key(
     parts: StateParts, command: m.DeleteMany | m.DeleteVersions, entry: m.DeletedEntry, pruner: Pruner
 ) -> ResolvedPath:
-    resolved, node = existing(parts, entry.path)
+    resolved, node = existing(parts, entry.path, with_aliases=pruner.links is None)
     if isinstance(node, Directory) and entry.is_directory:
         pruner.delete_key(resolved, skip_trash=command.skip_trash)
     elif isinstance(node, File) and node.attributes.is_regular and not entry.is_directory:
-        tree_commands.delete(parts, m.Delete(command.call, entry.path, False, command.skip_trash, 0, entry.version))
+        deletion = m.Delete(command.call, entry.path, False, command.skip_trash, 0, entry.version)
+        tree_commands.delete(parts, deletion, pruner.links)
         pruner.prune(parent(entry.path))
     else:
         raise errors.NotFound(f"{shown(entry.path)} is not a {'directory' if entry.is_directory else 'regular file'}")

@@ -78,8 +78,16 @@ def _xattr_count(entry: object) -> int:
     return 0 if attributes is None else len(attributes.xattrs)
 
 
+def defers_links(parts: StateParts, entry: object) -> bool:
+    """Whether an entry only removes a name. Consecutive such entries update the other names of a file only once."""
+    if parts.level < LEVEL_WORK_BUDGET or not isinstance(entry, m.DeletedEntry):
+        return False
+    return not getattr(entry, "version_id", "") and parts.versioned.above(entry.path[:PATH_SIZE_MAX]) is None
+
+
 def _fitting_count(parts: StateParts, entries: Sequence[Any]) -> int:
     namespace, work, link_count = parts.namespace, BatchWork(), 0
+    deferred: set[int] = set()  # inodes
     for count, entry in enumerate(entries, 1):
         path = entry.path[:PATH_SIZE_MAX]  # it may be invalid
         is_versioned, before = parts.versioned.above(path) is not None, work.total
@@ -89,8 +97,12 @@ def _fitting_count(parts: StateParts, entries: Sequence[Any]) -> int:
         work.total += _BUDGETS * budget.XATTR_WORK * _xattr_count(entry)
         # Beyond their limit, the handlers update no other names, but each may have to keep a version.
         if namespace.has_hard_links and (link_count < budget.LINKED_NAMES_MAX or parts.versioned):
+            if not (is_deferred := defers_links(parts, entry)):
+                deferred.clear()
             node = node_below(namespace.root, path.split("/")[1:])
-            if isinstance(node, File) and node.link_count > 1:
+            if isinstance(node, File) and node.link_count > 1 and node.inode not in deferred:
+                if is_deferred:
+                    deferred.add(node.inode)
                 link_count += node.link_count
                 work.total += sum(_LINK_WORK + COMPONENT_WORK * it.count("/") for it in namespace.paths_of(node.inode))
         if work.total >= _BUDGETS * budget.WORK_MAX:
