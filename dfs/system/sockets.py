@@ -21,6 +21,7 @@ MSG_MORE: Final = (
     int(socket.MSG_MORE) if sys.platform == "linux" else 0
 )  # more data follows, so do not send a small packet
 MSG_WAITALL: Final = int(socket.MSG_WAITALL) if sys.platform == "linux" else 0
+MSG_NOSIGNAL: Final = int(socket.MSG_NOSIGNAL) if sys.platform == "linux" else 0
 MSG_DONTWAIT: Final = (
     1 << 30 if sys.platform == "win32" else int(socket.MSG_DONTWAIT)
 )  # `PolledSocket` passes on no flag

@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import signal
 import socket
 import subprocess
 import threading
@@ -32,7 +33,7 @@ from dfs.net.messages import OpenReplica, Ping, Pong, ReadChunk
 from dfs.net.security.auth import ClusterKey, Rights, sign_token
 from dfs.net.security.caller import Caller, KeyGate
 from dfs.net.security.handshake import HELLO_SIZE
-from dfs.net.security.port import check_key_connections
+from dfs.net.security.port import EVICTED, check_key_connections
 from dfs.rules.ids import new_chunk_handle, new_server_id
 from dfs.runtime.clock import Deadline
 from dfs.system import boot
@@ -200,6 +201,18 @@ def test_server_behind_a_forwarded_port_is_not_local() -> None:
             assert uses_tls(tunnel.address)
 
 
+def test_socket_is_avoided_after_a_failed_handshake_but_not_while_absent(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(channel_module, "UNIX_RETRY_S", TIMEOUT_S)
+    with serving(new_port()) as served:
+        assert uses_tls(served.address)
+    with serving(DualListener(Listener.bind(served.address))):
+        assert not uses_tls(served.address)
+        with monkeypatch.context() as patch:
+            patch.setattr(boot, "boot_id", lambda: threading.current_thread().name)
+            assert uses_tls(served.address)
+        assert uses_tls(served.address)
+
+
 def test_machine_without_a_boot_id_keeps_tls(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(boot, "boot_id", lambda: "")
     with serving(DualListener(new_port())) as served:
@@ -318,6 +331,37 @@ def test_both_transports_count_towards_one_limit(monkeypatch: pytest.MonkeyPatch
         for local in True, False:
             with pytest.raises(Overloaded, match="2 connections in use"):
                 connect(served.address, local=local)
+
+
+@pytest.mark.parametrize("payload", [b"", bytes(3_000_000)], ids=["small", "large"])
+def test_request_that_crosses_an_eviction_gets_the_reason_and_no_signal(payload: bytes) -> None:
+    sent = threading.Event()
+
+    def evict(channel: Channel) -> None:
+        channel.interrupt(reads_only=True)
+        channel.send(PONG, soon())
+        sent.wait(TIMEOUT_S)
+        channel.send(EVICTED, soon())
+
+    with serving(DualListener(new_port()), handle=evict) as served, connect(served.address) as channel:
+        assert channel.receive(soon()).message == PONG
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGPIPE])  # a blocked signal stays pending
+        try:
+            channel.send(Ping(), soon(), payload=payload)
+            assert signal.SIGPIPE not in signal.sigpending()
+        finally:
+            sent.set()
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        assert channel.receive(soon()).message == EVICTED
+        with pytest.raises(ConnectionFailed):
+            channel.receive(soon())
+
+
+def test_interrupted_connection_fails_to_send() -> None:
+    with serving(DualListener(new_port())) as served, connect(served.address) as channel:
+        channel.interrupt()
+        with pytest.raises(ConnectionFailed):
+            channel.send(Ping(), soon())
 
 
 def test_revocation_closes_the_connection() -> None:

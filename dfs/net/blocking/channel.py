@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Final, NamedTuple, Self
 
-from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError, InternalError, NotFound, ProtocolError
+from dfs.errors import ConnectionFailed, DfsError, InternalError, NotFound, ProtocolError
 from dfs.net.blocking.pacing import Bandwidth
 from dfs.net.blocking.stream import KERNEL_WAIT_MAX_S, SocketStream
 from dfs.net.frames import PREFIX_SIZE, TYPE_CODE, FrameHead, decode_prefix, encode_frame, whole_frame
@@ -32,7 +32,7 @@ SKIP_PIECE_SIZE = 64 * 1024  # bytes discarded per read
 CLOSE_REASON_TIMEOUT_S = 1.0  # for sending the reason why a connection is closed
 PROGRESS_TIMEOUT_S = 30.0  # for sending a `Progress`, which waits only if the peer has left thousands unread
 UNIX_TIMEOUT_S = 0.5  # for the handshake on a Unix socket, before falling back to TCP
-UNIX_RETRY_S = 10.0  # delay before a Unix socket that did not answer is tried again
+UNIX_RETRY_S = 10.0  # delay before a Unix socket whose handshake has failed is tried again
 NOTHING: Final = memoryview(b"")
 _PROGRESS: Final = Progress.type_code.to_bytes(2, "little")
 _unix_retry_s: dict[str, float] = {}  # by an address of this machine: when that delay ends
@@ -519,10 +519,13 @@ def _dial_locally(address: str, key: ClusterKey, deadline: Deadline) -> tuple[So
         return None
     attempt = Deadline.after(min(UNIX_TIMEOUT_S, deadline.remaining_s() / 4))
     try:
-        return dialled_stream(partial(UnixStream.dial, port_name(address), address, attempt), address, key, attempt)
-    except DfsError as error:
-        if isinstance(error, DeadlineExceeded):
-            _unix_retry_s[address] = time.monotonic() + UNIX_RETRY_S
+        stream = UnixStream.dial(port_name(address), address, attempt)
+    except DfsError:
+        return None
+    try:
+        return dialled_stream(lambda: stream, address, key, attempt)
+    except DfsError:
+        _unix_retry_s[address] = time.monotonic() + UNIX_RETRY_S
         return None
 
 

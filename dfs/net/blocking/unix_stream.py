@@ -20,14 +20,16 @@ for virtual machines that were resumed from one memory image.
 
 import os
 import socket
-from typing import Final, Self
+from collections.abc import Sequence
+from typing import Any, Final, Self
 
 from dfs.errors import ConnectionFailed
 from dfs.net.blocking.stream import SocketStream
 from dfs.net.sockets import connect_error
+from dfs.rules.checksum import Buffer
 from dfs.runtime.clock import Deadline
 from dfs.system.boot import network_id
-from dfs.system.sockets import unix_socket
+from dfs.system.sockets import MSG_NOSIGNAL, unix_socket
 
 SEND_BUFFER_SIZE: Final = 1024 * 1024  # bytes; unlike that of TCP, the buffer of a Unix socket does not grow by itself
 
@@ -37,14 +39,41 @@ def port_name(address: str) -> str:
     return f"\0dfs/port/{address}"
 
 
+class _UnixSocket(socket.socket):
+    """A connected Unix socket that raises no SIGPIPE, and on the dialling side discards what the peer refuses.
+
+    A server that evicts or refuses a connection stops reading, and then sends the reason. TCP still takes the client's
+    request, but a Unix socket fails at once, before the reason is read. The next receive reports it, or the EOF.
+    """
+
+    discards = False
+
+    def send(self, data: Any, flags: int = 0, /) -> int:
+        return self.sendmsg((data,), (), flags)
+
+    def sendmsg(self, pieces: Sequence[Buffer], extras: Any = (), flags: int = 0, /) -> int:  # type: ignore[override]
+        try:
+            return super().sendmsg(pieces, extras, flags | MSG_NOSIGNAL)
+        except ConnectionError:
+            if not self.discards:
+                raise
+            return sum(map(len, pieces))
+
+    def shutdown(self, how: int, /) -> None:
+        self.discards = False
+        super().shutdown(how)
+
+
 class UnixStream(SocketStream):
     """A connection over a Unix socket. Like a TCP connection, it carries no file descriptors."""
 
     is_local = True
     takes_descriptors = False
 
-    def __init__(self, sock: socket.socket, address: str) -> None:
+    def __init__(self, sock: socket.socket, address: str, *, is_dialled: bool = False) -> None:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER_SIZE)
+        sock = _UnixSocket(sock.family, sock.type, sock.proto, sock.detach())
+        sock.discards = is_dialled
         super().__init__(sock, address)
 
     @classmethod
@@ -56,7 +85,7 @@ class UnixStream(SocketStream):
             sock.settimeout(wait_s)
             sock.bind(f"\0dfs/client/{os.urandom(16).hex()}")
             sock.connect(name)
-            return cls(sock, address)
+            return cls(sock, address, is_dialled=True)
         except OSError as error:
             if sock is not None:
                 sock.close()
