@@ -7,7 +7,8 @@ stays above 12.
 
 A tree of N "levels" is a chain of N directories with 100 files at its end. Ten times as many directories, each ten
 times as deep, have 100 times the text in their paths. Jobs that name the full path of each directory therefore use
-"levels-above", which varies only the depth: they work on the last directory of the chain, with its 100 files.
+"levels-above", which varies only the depth: they work on the last directory of the chain, with its 100 files. A mount
+looks up the chain beforehand, because that takes one request for each level.
 """
 
 import argparse
@@ -185,7 +186,7 @@ JOBS: Final = [
         "watch": lambda at: list(itertools.islice(at.client.watch(at.tree, initial=True), len(at.names))),
     }),
     *calls("library", (LINKS,), {
-        "link": lambda at: [at.client.link(f"{at.new}/0", f"{at.new}/{it + 1}") for it in range(len(at.names))],
+        "link": lambda at: [at.client.link(f"{at.new}/0", f"{at.new}/{it + 1}") for it in range(len(at.names) - 1)],
     }, prepare="mkdir {new}; touch {new}/0"),
     *calls("fsspec", (FILES, DEPTH), {
         "find": lambda at: at.front.find(at.tree, detail=True),
@@ -285,8 +286,8 @@ class Site:
         self.cluster.run_cli("sync", "-aH", str(local), f"dfs:/{shape}", timeout_s=600).check_returncode()
         return names
 
-    def measure(self, job: Job, front: Any) -> tuple[float, float]:
-        """Return the CPU seconds of the client and of the leader."""
+    def measure(self, job: Job, front: Any, servers: Container[int]) -> tuple[float, float]:
+        """Return the CPU seconds of the client, without the processes `servers`, and of the leader."""
         folder, nodes = self.cluster.folder, self.cluster.local.pids()
         shutil.rmtree(out := folder / "out", ignore_errors=True)
         out.mkdir()
@@ -295,23 +296,26 @@ class Site:
             chain = "/d" * self.sizes[ABOVE]
             self.client.make_directory(new + chain, parents=True)
             tree, new = f"{DEPTH}/flat{chain}", f"{new}{chain}/new"
+            for path in (tree, Path(new[1:]).parent) if job.interface == "mount" else ():
+                (front / path).stat()
         at = Place(self.cluster, self.client, front, self._names[job.shape], f"/{tree}", folder / tree, new, out)
         run_commands(job.prepare, at)
         self.client.stat("/")
         gc.collect()
-        before = cpu_s(os.getpid(), nodes.values()), own_cpu_s(nodes["m1"])
+        before = cpu_s(os.getpid(), servers), own_cpu_s(nodes["m1"])
         run_commands(job.run, at) if isinstance(job.run, str) else job.run(at)
-        after = cpu_s(os.getpid(), nodes.values()), own_cpu_s(nodes["m1"])
+        after = cpu_s(os.getpid(), servers), own_cpu_s(nodes["m1"])
         return after[0] - before[0], after[1] - before[1]
 
 
 def compare(job: Job, sites: list[Site], fronts: list[Any]) -> bool:
     """Print the row of a job, and return whether its ratios are within the limit."""
     lowest = [[math.inf, math.inf] for _ in sites]
+    servers = {pid for site in sites for pid in site.cluster.local.pids().values()}
     for _ in range(ATTEMPTS):
         for times, site, front in zip(lowest, sites, fronts, strict=True):
             try:
-                times[:] = map(min, times, site.measure(job, front), strict=True)
+                times[:] = map(min, times, site.measure(job, front, servers), strict=True)
             except (Failure, DfsError, subprocess.CalledProcessError) as error:
                 print(f"| {job.interface} | `{job.title}` | {site.sizes[job.shape]} {job.shape} | FAILED: {error!r} |")
                 return False
