@@ -50,7 +50,8 @@ def own_returned_delegation(parts: StateParts, key: m.KeyRecord, request: m.Retu
 
 def own_open_files(parts: StateParts, key: m.KeyRecord, request: m.KeepOpen) -> m.KeepOpen:
     subtree = Subtree(parts, key.root)
-    inodes = tuple(inode for inode in request.inodes if subtree.path_of(inode) is not None)
+    with parts.namespace.reading():
+        inodes = tuple(inode for inode in request.inodes if subtree.path_of(inode) is not None)
     return m.KeepOpen(inodes, request.holder and _own_holder(key, request.holder))
 
 
