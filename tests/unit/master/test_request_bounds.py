@@ -43,42 +43,26 @@ CEILINGS: dict[str, dict[str, int]] = {
     "plain": {"ComposeFile": 3},
     # An atomic change of a tree may have 25,000 entries.
     "entries": {"Copy": 5, "SetReplication": 3},
-    # Each path is resolved several times, and an atomic command cannot end early.
-    "depth": {
-        "UndeleteMany": 32,  # the path of each ancestor is rebuilt, which is quadratic in the depth
-        "ApplyPull": 4,
-        "CommitMany": 8,
-        "CommitTogether": 14,
-        "Concat": 7,
-        "CopyStep": 3,
-        "DeleteVersions": 3,
-        "ExpireObjects": 2,
-        "ExpireVersions": 3,
-        "RelocateExtents": 5,
-        "RestoreSnapshot": 2,
-        "WriteBack": 2,
-    },
+    # Each path is resolved several times.
+    "depth": {"ApplyPull": 4, "CopyStep": 3, "RestoreSnapshot": 2, "WriteBack": 2},
     # Each entry creates, records or removes 500 directories of its own.
     "chains": {
         "ApplyPull": 4,
         "CommitFiles": 2,
-        "CommitMany": 11,
+        "CommitMany": 3,
         "CommitTogether": 2,
         "Copy": 6,
         "CopyStep": 3,
-        "DeleteVersions": 2,
-        "ExpireObjects": 2,
         "RestoreSnapshot": 2,
         "SetReplication": 2,
-        "UndeleteMany": 31,
         "WriteBack": 2,
     },
     # The path of each changed inode is rebuilt.
-    "names": {"CopyStep": 2, "UndeleteMany": 2},
-    # Each attribute of a request is checked several times, and each copy gets its own list.
-    "many_attributes": {"ApplyPull": 16, "CommitFiles": 4, "CommitMany": 10, "CommitTogether": 33, "Copy": 15},
+    "names": {"CopyStep": 2},
+    # The leader decodes and filters all attributes of a frame before any limit applies.
+    "many_attributes": {"ApplyPull": 16, "CommitFiles": 4, "CommitMany": 4, "CommitTogether": 3},
     # Each change visits all names of the file.
-    "hard_links": {"CommitMany": 2, "CommitTogether": 2, "Delete": 3, "EmptyTrash": 3, "ExpireObjects": 2},
+    "hard_links": {"CommitMany": 2, "CommitTogether": 2, "Delete": 5, "EmptyTrash": 5, "ExpireObjects": 2},
     # One commit may have 65,536 chunks and extents.
     "extents": {
         "AppendExtents": 3,
@@ -103,35 +87,22 @@ CEILINGS: dict[str, dict[str, int]] = {
     "deep_versions": {
         "ApplyPull": 4,
         "CommitFiles": 4,
-        "CommitMany": 9,
-        "CommitTogether": 57,
-        "Concat": 62,
+        "CommitTogether": 3,
+        "Concat": 3,
         "CopyStep": 3,
-        "DeleteMany": 5,
-        "DeleteVersions": 7,
-        "ExpireObjects": 5,
-        "ExpireVersions": 10,
-        "RelocateExtents": 4,
+        "DeleteVersions": 2,
         "RestoreSnapshot": 2,
     },
-    # As for depth. Schedules and erasure policies are all looked up for one page.
+    # As for depth. Erasure policies are all looked up for one page.
     "long_tables": {
         "ApplyPull": 4,
         "CommitFiles": 3,
-        "CommitMany": 11,
-        "CommitTogether": 35,
-        "ComposeFile": 8,
-        "Concat": 16,
+        "CommitMany": 2,
+        "CommitTogether": 2,
         "CopyStep": 3,
-        "DeleteMany": 3,
-        "DeleteVersions": 4,
-        "ExpireObjects": 4,
-        "ExpireVersions": 3,
-        "KeepOpen": 14,
         "ListErasure": 6,
-        "ListSchedules": 9,
-        "PinInodes": 7,
-        "RelocateExtents": 4,
+        "PinInodes": 8,
+        "RelocateExtents": 2,
         "RestoreSnapshot": 2,
         "SetReplication": 7,
     },
