@@ -2,6 +2,7 @@
 
 import base64
 import hashlib
+import io
 import re
 from collections.abc import Iterator, Mapping
 from typing import Final
@@ -79,7 +80,9 @@ class Payload:
 
     def read(self, size_max: int, *, algorithm: str = "", has_checksum: bool = True) -> bytes:
         """Return the whole verified body; the arguments are those of `pieces`."""
-        return b"".join(self.pieces(size_max, algorithm=algorithm, has_checksum=has_checksum))
+        content = io.BytesIO()  # `join` would hold all pieces, which may be single bytes of aws-chunked data
+        content.writelines(self.pieces(size_max, algorithm=algorithm, has_checksum=has_checksum))
+        return content.getvalue()
 
 
 def _check_size(size: int, size_max: int) -> None:

@@ -3,6 +3,7 @@
 import base64
 import hashlib
 import hmac
+import tracemalloc
 import zlib
 
 import pytest
@@ -66,6 +67,17 @@ def test_a_body_is_decoded_however_it_is_split(encoding):
     body = ENCODINGS[encoding][0]
     assert {received(encoding, body, size) for size in range(1, len(body) + 1)} == {DATA}
     assert received(encoding, body, size_max=len(DATA) - 1) == "EntityTooLarge"
+
+
+def test_memory_of_a_body_does_not_grow_with_the_number_of_its_chunks():
+    size, headers = 10_000, {"x-amz-content-sha256": "STREAMING-UNSIGNED-PAYLOAD-TRAILER"}
+    payload = Payload(headers, iter([b"1\r\nx\r\n" * size + b"0\r\n\r\n"]), ChunkSigner(KEY, CONTEXT, SEED))
+    tracemalloc.start()
+    try:
+        assert payload.read(size) == b"x" * size
+        assert tracemalloc.get_traced_memory()[1] < 50 * size
+    finally:
+        tracemalloc.stop()
 
 
 @pytest.mark.guarantee("A bad S3 request stores nothing")
