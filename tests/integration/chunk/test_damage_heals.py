@@ -127,11 +127,13 @@ def check_detection(logs: str, damaged: set[str], read: set[str]) -> None:
     print(f"{len(damaged)} damaged replicas: readers found {len(by_readers)}, the scrubber {len(by_scrubber)}")  # noqa: T201
 
 
-def test_damage_found_by_a_reader_is_repaired() -> None:
+@pytest.mark.parametrize("local_reads", ["yes", "no"], ids=["Unix socket", "TLS and direct I/O"])
+def test_damage_found_by_a_reader_is_repaired(local_reads: str) -> None:
     """Uses two files because reads rotate among replicas: with three, each file would always hit the same server."""
     files = {f"/file{number}": os.urandom(size) for number, size in enumerate((5_000, 2 * VOLUME_CHUNK_MAX))}
+    settings = {**SETTINGS, "scrub_period": "0 s", "encrypt": "yes", "local_reads": local_reads}
     with (
-        ClusterUnderTest(masters=1, settings={**SETTINGS, "scrub_period": "0 s"}) as cluster,
+        ClusterUnderTest(masters=1, settings=settings) as cluster,
         client_with("key", cluster) as client,  # the other tests' readers use the cluster secret
     ):
         for path, content in files.items():
