@@ -5,10 +5,12 @@ import hashlib
 import hmac
 import http.client
 import re
+import ssl
 import time
 import zlib
 from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from urllib.parse import parse_qsl, quote, unquote_plus
 from xml.etree.ElementTree import fromstring
 
@@ -77,9 +79,12 @@ def checksum(algorithm: str, data: bytes) -> str:
 
 
 class Endpoint:
-    """A server, with the upload IDs and part ETags that it has issued."""
+    """A server, with the upload IDs and part ETags that it has issued. A `certificate` selects HTTPS."""
 
-    def __init__(self, address, credentials):
+    def __init__(self, address, credentials, certificate=None):
+        self._connect = http.client.HTTPConnection
+        if certificate:
+            self._connect = partial(http.client.HTTPSConnection, context=ssl.create_default_context(cafile=certificate))
         self._address, self._credentials = address, credentials
         self._uploads: dict[tuple[str, str], dict[str, str]] = {}
 
@@ -123,10 +128,9 @@ class Endpoint:
 
     def send(self, call):
         target, headers, body = self._signed(call)
-        with closing(http.client.HTTPConnection(self._address, timeout=120)) as connection:
-            with suppress(
-                BrokenPipeError, ConnectionResetError
-            ):  # a server may answer and close before the end of the body
+        with closing(self._connect(self._address, timeout=120)) as connection:
+            # A server may answer and close before the end of the body.
+            with suppress(BrokenPipeError, ConnectionResetError, ssl.SSLEOFError):
                 connection.request(call.method, target, body, headers)
             response = connection.getresponse()
             return response.status, Headers(response.getheaders()), response.read()
