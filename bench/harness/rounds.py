@@ -4,7 +4,6 @@ import sys
 from collections.abc import Callable, Container, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 
 from bench.demo import PRODUCTION
@@ -126,7 +125,11 @@ def run_rounds(
     """Run all rounds of the measurements. `directory` is on the disk that they use."""
     samples: dict[Key, list[float]] = {measure.key: [] for measure in measures}
     watch, calibrations = Watch(directory), []
-    flush = partial(settle, directory) if sizes.is_settled else lambda: None
+
+    def flush() -> None:
+        if sizes.is_settled:
+            settle(directory)
+
     for round_ in sizes.all_rounds:
         flush()
         calibrations.append(watch.calibrate(name))

@@ -119,7 +119,7 @@ def _when_ready(server: S3Server) -> S3Server:
                 return False
         return True
 
-    with ThreadPoolExecutor(1, initializer=enter, initargs=[server.network_namespace]) as inside:
+    with ThreadPoolExecutor(1, initializer=enter, initargs=(server.network_namespace,)) as inside:
         inside.submit(wait_until, accepts_buckets, START_WAIT_S, f"{server.name} accepts requests").result()
     return server
 

@@ -33,8 +33,8 @@ from click.testing import CliRunner
 
 from bench.demo import Failure
 from bench.harness.s3_client import PAGE_KEYS, BucketClient
+from bench.harness.s3_servers import gateway_of
 from bench.harness.signals import exit_on_signals
-from bench.s3 import gateway_of
 from dfs.cli.context import Cli
 from dfs.cli.group import cli
 from dfs.cli.registry import COMMANDS, HIDDEN
@@ -328,7 +328,7 @@ def compare(job: Job, sites: list[Site], fronts: list[Any]) -> bool:
         for small, large, ratio in columns
     )
     print(f"| {job.interface} | `{job.title}` | {sites[0].sizes[job.shape]} {job.shape} | {cells} |", flush=True)
-    return highest <= RATIO_MAX
+    return bool(highest <= RATIO_MAX)
 
 
 def unlisted_commands() -> set[str]:

@@ -2,13 +2,14 @@
 
 import datetime as dt
 import ipaddress
+from pathlib import Path
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 
-def write_certificate(directory, address="127.0.0.1"):
+def write_certificate(directory: Path, address: str = "127.0.0.1") -> tuple[Path, Path]:
     """Return the paths of a new certificate for an IP address and of its private key."""
     key, name = ec.generate_private_key(ec.SECP256R1()), x509.Name.from_rfc4514_string("CN=gateway")
     now, day = dt.datetime.now(dt.UTC), dt.timedelta(days=1)

@@ -53,7 +53,7 @@ class Visitor:
     def get(self, name, **query):
         return self.send("GET", f"/api/{name}", **query)
 
-    def log_in(self, **credential):
+    def log_in(self, **credential: str):
         reply = self.send("POST", "/api/login", json.dumps(credential))
         if reply.status == 200:
             self.headers = {"Cookie": reply.headers["Set-Cookie"].split(";")[0], "X-Dfs-Token": reply.json["token"]}
