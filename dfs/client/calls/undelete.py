@@ -31,31 +31,14 @@ def undelete(
     if trash_id:
         return restore(path, trash_id)
     if below or (below is None and on_entry is not None):
-        entries = _visible_below(path, candidates)
-        return _restore_all(path, entries, restore, restore_many, stat, on_entry) if entries else restore(path, 0)
-    try:
-        return restore(path, 0)
-    except NotFound, AlreadyExists, AccessDenied:  # the last for the directory of an access key
         if not (entries := _visible_below(path, candidates)):
-            raise
-    return _restore_all(path, entries, restore, restore_many, stat, on_entry)
-
-
-def _visible_below(path: str, candidates: Callable[[str], Iterable[TrashEntry]]) -> list[TrashEntry]:
-    try:
-        return entries_below(path, candidates(path))
-    except AccessDenied:  # an access key without the list right
-        return []
-
-
-def _restore_all(
-    path: str,
-    entries: list[TrashEntry],
-    restore: Callable[[str, int], FileStatus],
-    restore_many: RestoreMany,
-    stat: Callable[[str], FileStatus],
-    on_entry: Callable[[TrashEntry], None] | None,
-) -> FileStatus:
+            return restore(path, 0)
+    else:
+        try:
+            return restore(path, 0)
+        except NotFound, AlreadyExists, AccessDenied:  # the last for the directory of an access key
+            if not (entries := _visible_below(path, candidates)):
+                raise
     restored_count = 0
     try:
         for entry in _restored(entries, restore, restore_many):
@@ -70,6 +53,13 @@ def _restore_all(
     if not restored_count:
         raise AlreadyExists(f"the paths that were deleted below {shown(path)} exist again; rename them, then undelete")
     return stat(path)
+
+
+def _visible_below(path: str, candidates: Callable[[str], Iterable[TrashEntry]]) -> list[TrashEntry]:
+    try:
+        return entries_below(path, candidates(path))
+    except AccessDenied:  # an access key without the list right
+        return []
 
 
 def _restored(
