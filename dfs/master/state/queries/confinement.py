@@ -11,6 +11,7 @@ from typing import Final
 
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.files import LOOKUPS_MAX
+from dfs.master.state.queries.listings import trash_entry
 from dfs.master.state.queries.statuses import status_below
 from dfs.master.state.reply_budget import ReplyBudget
 from dfs.master.state.tree.detached import is_detached, trash_id_of
@@ -84,7 +85,7 @@ class Subtree:
         if query.newest_of:
             if (newest := trash.newest(query.newest_of)) is None or not self.has_trash_entry(newest):
                 return m.ListTrashReply((), has_more=False)
-            return m.ListTrashReply(self._trash_entry_after(newest - 1), has_more=False)
+            return m.ListTrashReply((trash_entry(self._parts, newest),), has_more=False)
         if query.containing:
             return self._trash_containing(query.containing, after)
         found: list[TrashEntry] = []
@@ -95,7 +96,7 @@ class Subtree:
             if len(found) == m.LIST_LIMIT_MAX or budget.is_spent:
                 break
             if self.has_trash_entry(trash_id):
-                found += budget.spend(self._trash_entry_after(after))
+                found.append(budget.spend(trash_entry(self._parts, trash_id)))
             after = trash_id
         return m.ListTrashReply(tuple(found), has_more=True, after=after)
 
@@ -111,12 +112,9 @@ class Subtree:
                 return m.ListTrashReply(tuple(entries), True, after, tuple(statuses))
             entry, after, lookups = trash.get(number), number, lookups - len(names)
             if entry and self.has_trash_entry(number) and (status := status_below(entry.node, names[depths[number] :])):
-                entries += budget.spend(self._trash_entry_after(number - 1))
+                entries.append(budget.spend(trash_entry(self._parts, number)))
                 statuses.append(budget.spend(status))
         return m.ListTrashReply(tuple(entries), False, max(depths, default=0), tuple(statuses))
-
-    def _trash_entry_after(self, after: int) -> tuple[TrashEntry, ...]:
-        return self._parts.trash.page(after, 1, self._parts.trash_keep_ms, self._parts.clock_offset_ms)[0]
 
     def space_quota(self) -> int:
         """Return the lowest space quota at or above the root, in bytes including replicas, or 0 if there is none."""

@@ -59,13 +59,17 @@ def list_directories(parts: StateParts, path: str, start: str) -> tuple[tuple[Li
 def list_trash(parts: StateParts, after: int, limit: int) -> tuple[tuple[TrashEntry, ...], bool]:
     """Return up to `limit` trash entries with IDs above `after`, oldest first, and whether more follow."""
     check_limit(limit, m.LIST_LIMIT_MAX)
-    return first_page(parts.trash.page(after, limit + 1, parts.trash_keep_ms, parts.clock_offset_ms)[0], limit)
+    return first_page((trash_entry(parts, it) for it in parts.trash.ids_after(after, limit + 1)), limit)
+
+
+def trash_entry(parts: StateParts, trash_id: int) -> TrashEntry:
+    return parts.trash.status(trash_id, parts.trash_keep_ms, parts.clock_offset_ms)
 
 
 def list_snapshots(parts: StateParts, path: str, after: tuple[str, str]) -> tuple[tuple[SnapshotStatus, ...], bool]:
     """Return a page of the snapshots of `path` and its subdirectories, and whether more follow."""
     parts.find(path)
-    return first_page(parts.snapshots.page(path, after, m.SNAPSHOTS_PAGE_MAX + 1)[0], m.SNAPSHOTS_PAGE_MAX)
+    return first_page(parts.snapshots.statuses(path, after), m.SNAPSHOTS_PAGE_MAX)
 
 
 def search_snapshots(parts: StateParts, query: m.ListSnapshots) -> m.ListSnapshotsReply:

@@ -9,7 +9,7 @@ from dfs.master.state.reply_budget import first_page
 from dfs.master.state.tree.nodes import Directory, File
 from dfs.master.state.tree.snapshots import NO_NOTES, SnapshotDirectory, last_pulled
 from dfs.net import messages as m
-from dfs.paths import is_below, shown
+from dfs.paths import shown
 
 
 def list_origins(parts: StateParts, query: m.ListOrigins) -> m.ListOriginsReply:
@@ -62,11 +62,8 @@ def mirror_statuses(parts: StateParts) -> Iterator[m.MirrorStatus]:
 
 def list_mirrors(parts: StateParts, query: m.ListMirrors) -> m.ListMirrorsReply:
     parts.find(query.path)
-    wanted = (
-        mirror_status(parts, path, found)
-        for path, found in parts.snapshots.snapshot_dirs()
-        if found.origins and path > query.after and is_below(path, query.path)
-    )
+    below = parts.snapshots.snapshot_dirs(query.path)
+    wanted = (mirror_status(parts, path, found) for path, found in below if found.origins and path > query.after)
     return m.ListMirrorsReply(*first_page(wanted, m.MIRRORS_PAGE_MAX))
 
 

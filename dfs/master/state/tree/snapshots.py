@@ -112,15 +112,9 @@ class SnapshotTable:
         """Return the first path below `path` that has snapshots. `path` is included if `itself` is true."""
         return next((known for known in self._snapshot_dirs.paths_below(path, 2) if itself or known != path), None)
 
-    def page(self, path: str, after: tuple[str, str], limit: int) -> tuple[tuple[SnapshotStatus, ...], bool]:
-        """Return up to `limit` snapshots at or below `path` that sort after `after`, and whether more follow."""
-        found: list[SnapshotStatus] = []
-        for directory, name, _, _ in self.roots(path):
-            if (directory, name) > after:
-                if len(found) == limit:
-                    return tuple(found), True
-                found.append(self.status(directory, name))
-        return tuple(found), False
+    def statuses(self, path: str, after: tuple[str, str]) -> Iterator[SnapshotStatus]:
+        """Yield the snapshots at or below `path` that sort after `after`."""
+        return (self.status(directory, name) for directory, name, _, _ in self.roots(path) if (directory, name) > after)
 
     def status(self, path: str, name: str) -> SnapshotStatus:
         root = self.get(path, name)

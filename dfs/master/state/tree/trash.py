@@ -123,13 +123,12 @@ class Trash:
     def oldest_ms(self) -> int | None:
         return self._entries[self._ids[0]].deleted_ms if self._ids else None
 
-    def page(self, after: int, limit: int, keep_ms: int, offset_ms: int) -> tuple[tuple[TrashEntry, ...], bool]:
-        """Return entries with calendar times, which are `offset_ms` behind the state clock."""
+    def ids_after(self, after: int, limit: int) -> list[int]:
         start = bisect_right(self._ids, after)
-        ids = self._ids[start : start + limit]
-        return tuple(self._status(trash_id, keep_ms, offset_ms) for trash_id in ids), start + limit < len(self._ids)
+        return self._ids[start : start + limit]
 
-    def _status(self, trash_id: int, keep_ms: int, offset_ms: int) -> TrashEntry:
+    def status(self, trash_id: int, keep_ms: int, offset_ms: int) -> TrashEntry:
+        """Return an entry with calendar times, which are `offset_ms` behind the state clock."""
         entry = self._entries[trash_id]
         kind = Kind.FILE if isinstance(entry.node, File) else Kind.DIRECTORY
         deleted_ms = max(0, entry.deleted_ms - offset_ms)
