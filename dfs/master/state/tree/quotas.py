@@ -231,6 +231,9 @@ class QuotaTable(PathTable[Quota]):
         `is_replacing`: the subtree replaces an empty directory, whose quota it gets in the command of an access key.
         """
         found = [(known, inner) for known, inner in self._removed_in(path, node) if self.removed[known].is_waiting]
+        if len(found) > 1:  # oldest first, because the session table stores the error
+            inners = dict(found)
+            found = [(known, inners[known]) for known in self.removed if known in inners]
         if is_replacing and self.is_protected and path in self and isinstance(node, Directory):
             found.append((path, node))
         for known, inner in found:

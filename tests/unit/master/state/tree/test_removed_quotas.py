@@ -99,6 +99,17 @@ def test_a_quota_applies_to_the_successor_of_a_directory_that_a_key_removed(how)
     assert limits(master) == {LIMITED: 15}
 
 
+def test_the_stored_error_names_the_oldest_of_several_waiting_quotas():
+    master = prepared()
+    master.put("/team/a/archive/f")
+    master.do(m.SetQuota, "/team/a/archive", -1, 15)
+    for name in ("scratch", "archive"):
+        master.put(f"/team/large/{name}/f", 16)
+        assert as_key(master, m.Delete, f"/team/a/{name}", recursive=True) is None
+    assert as_key(master, m.RemoveDirectory, "/team/a") is None
+    assert master.send(m.Copy, "/team/large", "/team/a", recursive=True).details["directory"] == LIMITED
+
+
 def test_a_key_can_move_a_quota_but_not_replace_it():
     master = prepared()
     master.put("/team/large/f", 16)
