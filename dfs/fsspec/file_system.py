@@ -275,7 +275,8 @@ class DfsFileSystem(AbstractFileSystem):
         if first is None:
             return super().glob(text, maxdepth=maxdepth, **options)
         _check_depth(maxdepth)
-        root, search = "/".join(parts[:first]) or "/", Search(self.client, partial(_handle, options.get("on_error")))
+        root = "/".join(parts[:first]) or "/"
+        search = Search(self.client, partial(_handle, options.get("on_error", _raise_denial)))
         found = search.run(root, parts[first:], maxdepth)
         kinds = {Kind.DIRECTORY} if text.endswith(("/", os.sep)) else {Kind.DIRECTORY, Kind.FILE}
         if not options.get("withdirs", True):
@@ -788,6 +789,11 @@ def _handle(on_error: Any, error: OSError) -> None:
         on_error(error)
     elif on_error == "raise" or not isinstance(error, OMITTED):
         raise error
+
+
+def _raise_denial(error: OSError) -> None:
+    """Raise a denial, which would otherwise look like the absence of matches, and any error that is never omitted."""
+    _handle("raise" if isinstance(error, AccessDenied) else "omit", error)
 
 
 def _link_fields(status: FileStatus) -> dict[str, Any]:

@@ -111,6 +111,18 @@ def test_a_large_tree_is_copied_without_a_draft(client: DfsClient, monkeypatch: 
     assert [entry.path for entry in client.list("/backup")] == ["copy", "src"]
 
 
+@pytest.mark.parametrize("pattern", ["/backup/**/*.txt", "/backup/*.txt", "/**/a*"])
+def test_fsspec_glob_reports_a_denial(client: DfsClient, admin: DfsClient, pattern: str) -> None:
+    fsspec = pytest.importorskip("fsspec")
+    client.put(b"a", "/backup/a.txt")
+    Dfs(admin)("key", "create", os.urandom(4).hex(), "--path", "/backup", "--rights", "read", "--output", "key")
+    files = fsspec.filesystem("dfs", key_file=str(Path("key").resolve()), skip_instance_cache=True)
+    with files.client:
+        with pytest.raises(AccessDenied):
+            files.glob(pattern)
+        assert files.glob(pattern, on_error="omit") == []
+
+
 def test_fsspec_adds_files(client: DfsClient, admin: DfsClient) -> None:
     fsspec = pytest.importorskip("fsspec")
     Dfs(admin)("key", "create", "fsspec", "--path", "/backup", "--rights", "read,list,append", "--output", "key")
