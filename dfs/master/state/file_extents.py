@@ -145,13 +145,11 @@ def _overwrite_in_leaf(parts: StateParts, file: File, start: int, stop: int, pie
     return True
 
 
-def page_if_long(parts: StateParts, file: File) -> None:
-    """Move the flat extent list of a new file into pages if it is long. Its chunks must be referenced."""
+def page_if_long(parts: StateParts, file: File, content: Sequence[Packable]) -> None:
+    """Move the extents of a new file, `content`, into pages if they are many. The pages take over its references."""
     if parts.level >= LEVEL_EXTENT_PAGES and extents.count(file.extents) > PAGE_MAX:
-        flat, chunks = file.extents, parts.chunks
-        file.extents = chunks.pages.store(extent_tree.build(pieces_of(chunks, file)), file.replication, chunks)
-        for handle in extents.handles(flat):
-            chunks.dereference(handle, file.replication, parts.clock_ms)
+        root = extent_tree.build(extent_tree.pages_of(content))
+        file.extents = parts.chunks.pages.store(root, file.replication, None)
 
 
 def _flattened(pieces: Sequence[Piece]) -> list[Packable]:

@@ -135,8 +135,10 @@ def sign_receipt(key: ClusterKey, key_id: bytes, handle: ChunkHandle) -> bytes:
 def check_receipt(key: ClusterKey, key_id: bytes, handle: ChunkHandle, receipt: bytes) -> None:
     """Raise `TokenInvalid` unless `receipt` proves that the chunk was allocated to this access key."""
     signed = b"dfs receipt" + key_id + handle
-    if not any(hmac.compare_digest(receipt, _mac(token_key, signed)) for token_key in key.token_keys):
-        raise TokenInvalid(f"chunk {bytes(handle[:ID_SIZE]).hex()} was not allocated to this access key")
+    for token_key in key.token_keys:  # one commit can have 65,536 receipts, and a generator is slower
+        if hmac.compare_digest(receipt, _mac(token_key, signed)):
+            return
+    raise TokenInvalid(f"chunk {bytes(handle[:ID_SIZE]).hex()} was not allocated to this access key")
 
 
 def _mac(token_key: bytes, data: bytes) -> bytes:

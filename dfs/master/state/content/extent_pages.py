@@ -68,27 +68,31 @@ class PageTable:
             return self._pages[extents.PAGED.unpack(packed)[0]]
         return extent_tree.leaf(extents.expand(packed, size))
 
-    def store(self, root: Page, replication: int, chunks: ChunkReferences, layout_revision: int = 0) -> bytes:
-        """Store the new pages of a tree, add a file's reference to it, and return that file's extent list."""
+    def store(self, root: Page, replication: int, chunks: ChunkReferences | None, layout_revision: int = 0) -> bytes:
+        """Store the new pages of a tree, add a file's reference to it, and return that file's extent list.
+
+        Without `chunks`, the new pages take over references that the caller holds.
+        """
         self._store(root, replication, chunks)
         self._count(root, replication, 1)
         return extents.PAGED.pack(root.number, root.count, layout_revision)
 
-    def _store(self, page: Page, replication: int, chunks: ChunkReferences) -> None:
+    def _store(self, page: Page, replication: int, chunks: ChunkReferences | None) -> None:
         if not page.number:
             for child in page.children:
                 if not child.number:
                     self._store(child, replication, chunks)
             self._add(page, next(reversed(self._pages), 0) + 1, replication, chunks)
 
-    def _add(self, page: Page, number: int, replication: int, chunks: ChunkReferences) -> None:
+    def _add(self, page: Page, number: int, replication: int, chunks: ChunkReferences | None) -> None:
         page.number, page.replication = number, replication
         self._pages[number] = page
         self.extent_count += 0 if page.children else page.count
         for child in page.children:
             self._count(child, replication, 1)
-        for handle in extents.handles(page.records):
-            chunks.reference(handle, replication)
+        if chunks is not None:
+            for handle in extents.handles(page.records):
+                chunks.reference(handle, replication)
 
     def is_exclusive(self, path: Sequence[Page], replication: int) -> bool:
         """Whether a single file, which has this replication factor, uses the pages of a path from its root."""

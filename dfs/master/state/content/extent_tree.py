@@ -189,10 +189,15 @@ def _raised(pieces: Sequence[Piece], height: int) -> list[Piece]:
                 done += _opened(done.pop())
             run[:0] = _opened(done.pop())
         else:
-            count = -(-len(run) // PAGE_MAX)
-            done += [_page(run[len(run) * n // count : len(run) * (n + 1) // count]) for n in range(count)]
+            done += pages_of(run)
             run = []
     return done
+
+
+def pages_of(run: Sequence[Piece]) -> list[Page]:
+    """Divide pieces of equal height evenly among the fewest pages."""
+    count = -(-len(run) // PAGE_MAX)
+    return [_page(run[len(run) * n // count : len(run) * (n + 1) // count]) for n in range(count)]
 
 
 def _height(piece: Piece) -> int:

@@ -87,17 +87,15 @@ def commit_file(parts: StateParts, command: m.CommitFile) -> m.StatReply:
     resolved = resolve_file(parts, command, command.path, command.version)
     content = check_content(parts, command.chunks, command.extents)
     attributes = attributes_at(parts, resolved, replication, command.attributes)
-    _require_room_for(parts, resolved, content.size * replication)
+    _require_room_for(parts, resolved, (size := content.size) * replication)
     require_extents(parts, resolved, len(content.extents))
     packed = pack_new(content.extents, content.lengths)
-    file = File(
-        0, 0, mtime_us, parts.changed_us(mtime_us), attributes, content.size, packed, rest_ns(command.attributes)
-    )
+    file = File(0, 0, mtime_us, parts.changed_us(mtime_us), attributes, size, packed, rest_ns(command.attributes))
     file.hole_size = packing.holes_in(content.extents)
     if len(file.extents) == ID_SIZE:
         file.size = command.chunks[0].length  # share the chunk map's int object, which saves 32 bytes per file
     add_chunks(parts, command.chunks, content, replication)
-    file_extents.page_if_long(parts, file)
+    file_extents.page_if_long(parts, file, content.extents)
     return put_file(parts, resolved, file, is_object=command.root_depth is not None)
 
 
@@ -200,7 +198,7 @@ def _commit_many(parts: StateParts, command: m.CommitMany | m.CommitTogether) ->
         for handle, _, _ in extents:
             if handle != packing.HOLE:
                 parts.chunks.reference(handle, goal)
-        file_extents.page_if_long(parts, file)
+        file_extents.page_if_long(parts, file, extents)
         parts.namespace.put(resolved, file, parts.now_us)
         if isinstance(repack, File) and isinstance(resolved.node, File) and repack.size == size:
             parts.edits.record(resolved.node.version, Edit(EditKind.WRITE, repack.version, size))
@@ -435,8 +433,9 @@ def set_replication(parts: StateParts, command: m.SetReplication) -> m.SetReplic
     ]
     parts.quotas.check(growth)
     parts.require_total(0, sum(item.stored_size for item in growth))
-    for path in parts.quotas.paths_below(command.path):
-        inner = parts.namespace.find(path)
+    with parts.namespace.reading():
+        limited = {path: parts.namespace.find(path) for path in parts.quotas.paths_below(command.path)}
+    for path, inner in limited.items():
         if isinstance(inner, Directory):
             parts.quotas.check_directory(path, inner, 0, inner.size * command.replication - inner.stored_size)
     parts.sharing.unshare_subtree(node)

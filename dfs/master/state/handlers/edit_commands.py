@@ -117,7 +117,7 @@ def append_extents(parts: StateParts, command: m.AppendExtents) -> m.StatReply:
         packed = pack_new(content.extents, content.lengths)
         file = File(0, 0, parts.now_us, parts.now_us, attributes, size, packed, hole_size=holes)
         add_chunks(parts, command.chunks, content, replication)
-        file_extents.page_if_long(parts, file)
+        file_extents.page_if_long(parts, file, content.extents)
         parts.namespace.create_file(resolved, file, parts.now_us)
     elif content.extents:
         add_unreferenced(parts, command.chunks)
