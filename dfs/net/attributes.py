@@ -9,6 +9,7 @@ The masters apply these rules to every change. A write-back mount applies them t
 import stat
 from collections.abc import Iterable
 from functools import lru_cache
+from operator import itemgetter
 from typing import Any, Final
 
 import msgspec
@@ -80,7 +81,7 @@ def default_mode(kind: int) -> int:
 
 def is_privileged(mode: int, xattrs: Iterable[tuple[str, bytes]]) -> bool:
     """Whether executing a file with these attributes grants privileges."""
-    return bool(mode & SET_IDS) or any(name == CAPABILITY for name, _ in xattrs)
+    return bool(mode & SET_IDS) or CAPABILITY in map(itemgetter(0), xattrs)
 
 
 def inheritance_of(directory: Attributes | FileStatus) -> Inheritance:
@@ -284,7 +285,7 @@ def without_umask[CommandT: msgspec.Struct](command: CommandT) -> CommandT:
 def without_stamps[CommandT: msgspec.Struct](command: CommandT) -> CommandT:
     """Return `command` without its changes of version stamps, so that a program can copy all attributes of a file."""
     new: NewAttributes | None = getattr(command, "attributes", None)
-    if new is not None and new.xattrs and any(name == STAMP_XATTR for name, _ in new.xattrs):
+    if new is not None and new.xattrs and STAMP_XATTR in map(itemgetter(0), new.xattrs):
         return replace(command, attributes=replace(new, xattrs=tuple(it for it in new.xattrs if it[0] != STAMP_XATTR)))
     for field in "files", "changes":
         items = getattr(command, field, ())

@@ -31,10 +31,11 @@ from dfs.master.servers.view import ClusterView
 from dfs.master.state.cluster.erasure_policies import Policy
 from dfs.master.state.commands import ExpandMembers
 from dfs.master.state.operations.declarations import read, request
+from dfs.master.state.operations.effects import find
 from dfs.master.state.operations.lookups import LITERAL
 from dfs.master.state.operations.rights import NODE_ONLY
 from dfs.master.state.queries.groups import why_code_is_refused
-from dfs.master.state.tree.nodes import Directory, node_below
+from dfs.master.state.tree.nodes import Directory
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.rules.erasure import Code
@@ -107,10 +108,12 @@ class ErasureCoordinator:
     def _list(self, query: m.ListErasure) -> m.Message:
         parts, top, problems = self._state.parts, paths.normalise(query.path), self._problems()
         inherited, found = parts.erasure_policies.nearest(top), []
-        for path, policy in sorted(parts.erasure_policies.items()):
-            if path == inherited or paths.is_below(path, top):
+        listed = sorted({*parts.erasure_policies.paths_below(top), *filter(None, [inherited])})
+        with parts.namespace.reading():
+            for path in listed:
+                policy = parts.erasure_policies[path]
                 usage = self._usage.get(path) if self._policies.get(path) == policy else None
-                is_missing = not isinstance(node_below(parts.namespace.root, paths.split(path)), Directory)
+                is_missing = not isinstance(find(parts, path), Directory)
                 problem = problems[policy.code] or self._error
                 found.append(
                     m.ErasurePolicy(path, str(policy.code), policy.after_ms / 1000, usage, problem, is_missing)

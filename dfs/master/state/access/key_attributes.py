@@ -13,6 +13,7 @@ creator. The key gains nothing by this: it may set any owner.
 import stat
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, suppress
+from functools import cache
 from itertools import chain, islice
 from typing import Any, Final
 
@@ -124,7 +125,7 @@ def _check_copy(parts: StateParts, key: m.KeyRecord, request: Any, *, is_step: b
         copied = list(walk(source))
         if parts.level >= LEVEL_WORK_BUDGET and sum(len(it.attributes.xattrs) for it in copied) > _COPIED_XATTRS_MAX:
             raise LimitExceeded(f"{shown(request.source)} has too many extended attributes for one command")
-    if any(_is_device(parts, node.attributes.mode, node.attributes.xattrs) for node in copied):
+    if any(_is_device(parts, it.mode, it.xattrs) for it in {node.attributes for node in copied}):
         raise _denied(key, "copy devices from", request.source)
 
 
@@ -157,7 +158,7 @@ def drop_privileges(parts: StateParts, key: m.KeyRecord, command: m.Message, rep
         assert resolved.node is not None, "the copy does not exist"
         restrict = _restriction(parts, key, command, target)
         for node in walk(resolved.node):  # all of them are new, so no snapshot shares them
-            node.attributes = restrict(node)
+            node.attributes = restrict(node.attributes, type(node))
         if isinstance(reply, m.StatReply):
             reply = m.StatReply(status_of(resolved.path, resolved.node))
     for target in declared.changed(command, Change.COPY_STEP):
@@ -165,7 +166,7 @@ def drop_privileges(parts: StateParts, key: m.KeyRecord, command: m.Message, rep
         for copy in map(namespace.force, tree_steps.copied_paths(parts)):
             for name in (copy, *copy.aliases):
                 assert name.node is not None, "the copy does not exist"
-                name.node.attributes = restrict(name.node)
+                name.node.attributes = restrict(name.node.attributes, type(name.node))
     failed = {failure.index for failure in reply.failures} if isinstance(reply, m.CommitManyReply) else ()
     for index, path in enumerate(declared.changed(command, Change.CONTENT)):
         found = None if index in failed else namespace.node_at(path)
@@ -185,20 +186,20 @@ def drop_privileges(parts: StateParts, key: m.KeyRecord, command: m.Message, rep
     return reply
 
 
-def _restriction(parts: StateParts, key: m.KeyRecord, command: Any, target: str) -> Callable[[Node], Attributes]:
-    """Return a function that gives the attributes that a node of a key's copy may have.
+def _restriction(parts: StateParts, key: m.KeyRecord, command: Any, target: str) -> Callable[..., Attributes]:
+    """Return a function that gives the attributes that a node of a key's copy may have, from its own and its type.
 
     A key with an owner gives it that owner, and the group of the target's directory if that has the setgid bit. A
     preserving copy keeps the key's own group even there.
     """
     inherited_gid = parts.namespace.inheritance_at(parts.namespace.force(target)).gid
 
-    def restrict(node: Node) -> Attributes:
-        old = node.attributes
+    @cache
+    def restrict(old: Attributes, kind: type[Node]) -> Attributes:
         uid, gid = key.owner or (old.uid, old.gid)
         if key.owner is not None and inherited_gid is not None and not (command.preserve and old.gid == gid):
             gid = inherited_gid
-        mode = old.mode & ~SET_IDS if isinstance(node, File) else old.mode
+        mode = old.mode & ~SET_IDS if kind is File else old.mode
         xattrs = tuple(xattr for xattr in old.xattrs if is_settable(xattr[0]))
         return make_attributes(mode, uid, gid, old.replication, old.link, xattrs)
 

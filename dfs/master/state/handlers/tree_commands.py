@@ -302,15 +302,16 @@ def copy(parts: StateParts, command: m.Copy) -> m.StatReply:
     check_subtree(node, command.source)
     if parts.namespace.has_versions:
         node = without_histories(node)
+    files = list(files_below(node))
     if command.preserve:
-        check_copied_links(command.source, sum(map(is_linked, files_below(node))))
+        check_copied_links(command.source, sum(map(is_linked, files)))
     if parts.level >= LEVEL_NAMES:
         check_names(command.target, node)
     replaced_size = stored_size_of(target.node) if target.node else 0
     parts.require_room(count_nodes(node) - bool(target.node), stored_size_of(node) - replaced_size, target)
     parts.quotas.check_arrival(command.target, node)
     copier = copier_for(parts, command, target)
-    for file in files_below(node):
+    for file in files:
         parts.chunks.reference_file(file.extents, file.replication)
     if isinstance(node, File) and target.node is not None:
         made = copier.replacement(node, target.node) if parts.level >= LEVEL_PRIVATE_COPIES else copier.content(node)

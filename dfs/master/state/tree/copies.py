@@ -6,6 +6,7 @@ and the revision of a copy are always new, because caches and lifecycle rules re
 """
 
 from collections.abc import Mapping
+from functools import cache
 
 from msgspec.structs import replace
 
@@ -55,7 +56,10 @@ class Copier:
 
     def __init__(self, namespace: Namespace, source: str, parent: Inheritance, now_us: int, *, preserve: bool) -> None:
         self._namespace, self._now_us, self.preserve = namespace, now_us, preserve
-        self._parent = NO_INHERITANCE if preserve else parent
+        self._parent = inherited = NO_INHERITANCE if preserve else parent
+        self._file_attributes = cache(
+            lambda own: copied(inherited, with_stamp(own, None) if namespace.has_versions else own)
+        )
         self._spans_snapshots = source.endswith(SNAPSHOTS_MARK)
         self._names: dict[str, list[File]] = {}  # the copies of the files with hard links, by `identity`
 
@@ -65,8 +69,7 @@ class Copier:
 
     def content(self, file: File, inode: int = 0) -> File:
         """Return a copy of a file with the given inode number."""
-        own = with_stamp(file.attributes, None) if self._namespace.has_versions else file.attributes
-        attributes, now_us = copied(self._parent, own), self._now_us
+        attributes, now_us = self._file_attributes(file.attributes), self._now_us
         mtime_us, rest_ns = (file.mtime_us, file.mtime_rest_ns) if self.preserve else (now_us, 0)
         return File(inode, inode, mtime_us, now_us, attributes, file.size, file.extents, rest_ns, 1, file.hole_size)
 

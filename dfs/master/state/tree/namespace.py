@@ -123,7 +123,7 @@ def walk(node: Node) -> Iterator[Node]:
         node = stack.pop()
         yield node
         if isinstance(node, Directory):
-            stack.extend(node.entries.nodes())
+            stack += node.entries.nodes()
 
 
 def files_below(node: Node) -> Iterator[File]:
@@ -440,8 +440,11 @@ class Namespace:
             return
         assert self.index is not None, "inodes are not indexed before feature level 3"
         prefixes = {} if self._read_prefixes is None else self._read_prefixes
+        previous, prefix = None, ""
         for parent, name in self.index.entries(inode):
-            if prefix := _prefix_of(parent, self.index, prefixes):
+            if parent != previous:
+                previous, prefix = parent, _prefix_of(parent, self.index, prefixes)
+            if prefix:
                 yield prefix + name
 
     def unlinked_name(self, inode: int) -> str | None:

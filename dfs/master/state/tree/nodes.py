@@ -14,7 +14,7 @@ import re
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import filterfalse, islice
+from itertools import chain, filterfalse, islice
 from typing import TypeGuard
 
 import msgspec
@@ -203,8 +203,7 @@ class EntryTable[NodeT]:
                 yield from (entry for entry in entries if entry[0] > after)
 
     def nodes(self) -> Iterator[NodeT]:
-        for nodes in self._nodes:
-            yield from nodes
+        return chain.from_iterable(self._nodes)
 
     def blocks(self) -> Iterator[tuple[bytes, tuple[NodeT, ...]]]:
         """Yield the encoded names (see `decode_names`) and the nodes of each block."""
