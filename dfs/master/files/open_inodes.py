@@ -8,7 +8,7 @@ from dfs.master.state.access.authorization import authorize_caller
 from dfs.master.state.operations import identities
 from dfs.master.state.operations.declarations import request
 from dfs.master.state.operations.rights import LIST, on_root
-from dfs.master.state.queries.open_files import plan_pins
+from dfs.master.state.queries.open_files import divide_pins, plan_pins
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 from dfs.rules.ids import ID_SIZE
@@ -38,5 +38,6 @@ class OpenInodes:
         await self._leadership.barrier(context.deadline)
         message = authorize_caller(self._state.parts, message, context.caller)
         if (command := plan_pins(self._state.parts, message.inodes, message.holder)) is not None:
-            await self._leadership.propose_or_raise(command)
+            for part in divide_pins(self._state.parts, command):
+                await self._leadership.propose_or_raise(part)
         return m.Done()

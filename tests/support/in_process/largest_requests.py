@@ -21,6 +21,7 @@ from dfs.master.state.cluster.lineage import SKIP_MAX
 from dfs.master.state.handlers.relocation import ChunkRange, SurveyedHolder
 from dfs.master.state.operations.batches import Atomic, entry_size
 from dfs.master.state.operations.declarations import COMMANDS, OPERATIONS
+from dfs.master.state.queries.open_files import PINNED_COMPONENTS_MAX
 from dfs.master.state.versions import sweeps
 from dfs.net import messages as m
 from dfs.net import parts as p
@@ -337,6 +338,11 @@ def _chunk_lists(_site: Site) -> Fields:
     }
 
 
+def _pinned(site: Site) -> Fields:
+    count = min(m.OPEN_INODES_MAX, PINNED_COMPONENTS_MAX // site.files[0].count("/"))
+    return {"inodes": [status.inode for status in _statuses(site, count)]}
+
+
 def _reports(_site: Site) -> Fields:
     replicas = [p.ReplicaReport(it, 1, 1) for it in _handles(m.REPORT_PAGE_MAX)]
     empty = dict.fromkeys(
@@ -458,7 +464,8 @@ _OF_CLUSTER = [
     *_cases("RegisterServer ReportStart Heartbeat ChunkReport TailReport PutServer", _reports),
     *_cases("ReportDenials", _with(denials=[m.DeniedRequest(b"k" * 16, False)] * m.REPORTED_DENIALS_MAX)),
     *_cases("ChangeReplicas ForgetGarbage TrimReplicas ExpandMembers PutHardware", _chunk_lists),
-    *_cases("KeepOpen PinInodes FenceWriters ExpireKeyTrash", _chunk_lists),
+    *_cases("KeepOpen FenceWriters ExpireKeyTrash", _chunk_lists),
+    *_cases("PinInodes", _pinned),
     *_cases("MoveInline", _with(moves=[c.InlineMove(it, (SERVER,)) for it in _handles(BATCH)])),
     *_cases("MoveHomes", _with(moves=[(it, SERVER) for it in _handles(BATCH)])),
     *_cases("ExpireSessions ExpireLocks ForgetAppenders", _with(idle_ms=1, passed_ms=10_000)),

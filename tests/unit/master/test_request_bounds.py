@@ -42,7 +42,7 @@ CEILINGS: dict[str, dict[str, int]] = {
     # Each of the 10,000 ranges is authorized and looked up.
     "plain": {"ComposeFile": 3},
     # An atomic change of a tree may have 25,000 entries.
-    "entries": {"Copy": 5, "SetReplication": 3},
+    "entries": {"Copy": 4, "SetReplication": 2},
     # Each path is resolved several times.
     "depth": {"ApplyPull": 4, "CopyStep": 3, "RestoreSnapshot": 2, "WriteBack": 2},
     # Each entry creates, records or removes 500 directories of its own.
@@ -51,7 +51,7 @@ CEILINGS: dict[str, dict[str, int]] = {
         "CommitFiles": 2,
         "CommitMany": 3,
         "CommitTogether": 2,
-        "Copy": 6,
+        "Copy": 5,
         "CopyStep": 3,
         "RestoreSnapshot": 2,
         "SetReplication": 2,
@@ -60,19 +60,19 @@ CEILINGS: dict[str, dict[str, int]] = {
     # The path of each changed inode is rebuilt.
     "names": {"CopyStep": 2},
     # The leader decodes and filters all attributes of a frame before any limit applies.
-    "many_attributes": {"ApplyPull": 16, "CommitFiles": 4, "CommitMany": 4, "CommitTogether": 3},
+    "many_attributes": {"CommitFiles": 4, "CommitMany": 3, "CommitTogether": 3},
     # Each change visits all names of the file.
-    "hard_links": {"CommitMany": 2, "CommitTogether": 2, "Delete": 5, "EmptyTrash": 5, "ExpireObjects": 2},
+    "hard_links": {"CommitMany": 2, "CommitTogether": 2, "Delete": 2, "EmptyTrash": 2, "ExpireObjects": 2},
     # One commit may have 65,536 chunks and extents.
     "extents": {
         "AppendExtents": 3,
         "ApplyPull": 2,
-        "CommitFile": 8,
+        "CommitFile": 5,
         "CommitMany": 2,
         "CommitTogether": 3,
         "Concat": 3,
         "SetReplication": 2,
-        "WriteRange": 4,
+        "WriteRange": 3,
     },
     # Keeping a version takes longer than the budget assumes.
     "versions": {
@@ -93,18 +93,15 @@ CEILINGS: dict[str, dict[str, int]] = {
         "DeleteVersions": 2,
         "RestoreSnapshot": 2,
     },
-    # As for depth. Erasure policies are all looked up for one page.
+    # As for depth.
     "long_tables": {
         "ApplyPull": 4,
         "CommitFiles": 3,
         "CommitMany": 2,
         "CommitTogether": 2,
         "CopyStep": 3,
-        "ListErasure": 6,
-        "PinInodes": 8,
         "RelocateExtents": 2,
         "RestoreSnapshot": 2,
-        "SetReplication": 7,
     },
 }
 # These replies are not paged, but fit in a frame. The ceilings are multiples of SIZE_MAX.

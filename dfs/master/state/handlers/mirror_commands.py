@@ -23,6 +23,9 @@ from dfs.master.state.tree.snapshots import SnapshotDirectory
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, KEPT_NUMBER, FileFailure, NewExtent
 from dfs.paths import shown
+from dfs.rules.feature_level import LEVEL_WORK_BUDGET
+
+_XATTRS_MAX = 160_000  # in one ApplyPull; no batch of a pull has more, even with the shortest names
 
 
 @mutation(
@@ -78,6 +81,9 @@ def _shared_files(command: m.ApplyPull) -> Sequence[str]:
 def apply_pull(parts: StateParts, command: m.ApplyPull) -> m.PullReply:
     if len(command.changes) > m.PULLED_CHANGES_MAX:
         raise LimitExceeded(f"request has {len(command.changes)} changes, the limit is {m.PULLED_CHANGES_MAX}")
+    count = sum(len(change.attributes.xattrs) for change in command.changes if change.attributes)
+    if count > _XATTRS_MAX and parts.level >= LEVEL_WORK_BUDGET:
+        raise LimitExceeded(f"request has {count} extended attributes, the limit is {_XATTRS_MAX}")
     check_replication(command.replication)
     origin = _running_pull(parts, command)
     given = (extent for change in command.changes for extent in change.extents)

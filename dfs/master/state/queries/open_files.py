@@ -1,6 +1,7 @@
 """Queries by which mounts follow their open files through edits, deletions and restores."""
 
 from collections.abc import Iterable
+from typing import Final
 
 from dfs import errors
 from dfs.master.state import commands
@@ -12,6 +13,9 @@ from dfs.master.state.queries import lineage
 from dfs.master.state.queries.files import regular_file
 from dfs.net import messages as m
 from dfs.net.parts import SIZE_TOTAL_MAX
+from dfs.rules.grouping import grouped
+
+PINNED_COMPONENTS_MAX: Final = 25_000  # in the paths that one `PinInodes` moves out of their deleted trees
 
 
 def check_version(parts: StateParts, message: m.CheckVersion) -> m.VersionCheck:
@@ -40,3 +44,11 @@ def plan_pins(parts: StateParts, inodes: Iterable[int], holder: bytes = b"") -> 
         nameless = tuple(inode for inode in inodes if parts.namespace.unlinked_name(inode) is not None)
     is_needed = nameless or not parts.unlinked.is_lease_fresh or parts.unlinked.retained.has_holder(holder)
     return commands.PinInodes(nameless, holder) if is_needed else None
+
+
+def divide_pins(parts: StateParts, command: commands.PinInodes) -> list[commands.PinInodes]:
+    """Return commands of bounded work that end with `command`. A file that is pinned already has a short path."""
+    with parts.namespace.reading():
+        depths = {inode: (parts.namespace.unlinked_name(inode) or "").count("/") for inode in command.inodes}
+    groups = list(grouped(depths, depths.__getitem__, PINNED_COMPONENTS_MAX))
+    return [*(commands.PinInodes(tuple(group)) for group in groups[:-1]), command]

@@ -8,6 +8,7 @@ import pytest
 from dfs.errors import Conflict, LimitExceeded
 from dfs.master.housekeeping import LocksTask, TrashTask
 from dfs.master.state.commands import RaiseLevel
+from dfs.master.state.queries import open_files
 from dfs.master.state.tree import restore
 from dfs.net import messages as m
 from dfs.net.parts import HeldTail, NewAttributes, PackedFile
@@ -86,6 +87,20 @@ async def test_keep_open_of_named_files_is_not_logged_while_lease_is_fresh():
     proposals = cluster.trio.logs["m1"].proposals
     await cluster.trio.ask(request)
     assert cluster.trio.logs["m1"].proposals == proposals
+
+
+@in_loop
+async def test_open_files_in_a_deep_deleted_tree_are_pinned_by_several_commands(monkeypatch):
+    monkeypatch.setattr(open_files, "PINNED_COMPONENTS_MAX", 45)
+    cluster = await Cluster().start()
+    await cluster.trio.ask(m.KeepOpen())
+    await cluster.do(m.MakeDirectory, "/d" * 20, True)
+    inodes = tuple([(await cluster.do(m.Touch, "/d" * 20 + f"/{number}")).inode for number in range(6)])
+    await cluster.do(m.Delete, "/d", True, skip_trash=True)
+    for expected in (3, 1):  # their paths are short afterwards
+        before = cluster.trio.logs["m1"].proposals
+        await cluster.trio.ask(m.KeepOpen(inodes))
+        assert cluster.trio.logs["m1"].proposals - before == expected
 
 
 @in_loop
