@@ -59,6 +59,8 @@ CEILINGS: dict[str, dict[str, int]] = {
     },
     # The path of each changed inode is rebuilt.
     "names": {"CopyStep": 2},
+    # A full step of 2,000 entries is just above the limit.
+    "symbolic_links": {"CopyStep": 2},
     # The leader decodes and filters all attributes of a frame before any limit applies.
     "many_attributes": {"CommitFiles": 4, "CommitMany": 3, "CommitTogether": 3},
     # Each change visits all names of the file.
