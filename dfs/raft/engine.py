@@ -69,6 +69,10 @@ SLOW_APPLY_S = 0.0005  # a batch of entries that each take this long would delay
 UNBATCHED_ENTRIES = 32  # entries after a slow one that a follower applies without delay
 # A master pauses while it forks for a checkpoint or a checksum: 0.35 s was measured for a checkpoint of 2 GiB.
 FORK_S_PER_GIB = 0.25
+LONG_APPLY_S = 0.1  # an entry that takes longer would shorten the timeouts noticeably
+LARGE_ENTRY_SIZE = 256 * 1024  # bytes of an entry that may take that long
+APPLY_S_PER_MIB = 2.0  # a generous estimate for such an entry
+APPLY_MAX_S = 3.0  # the most that it adds to a failover
 _NEVER_S = float("inf")
 _ENDLESS = 1 << 60  # disables a limit of the library; dfs enforces its own
 _log = get_logger(__name__)
@@ -187,6 +191,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         self.machine = machine
         self.election_deadline_s = 0.0
         self.campaign_delay_s = 0.0  # added to each election timeout, while this master limps
+        self._allowance_ends_s = 0.0  # of `allow_for_pause`
         self.leader_seen_at_s = time.monotonic()  # last message from a leader; at startup, assume that one is active
         self.may_campaign = False
         self.is_forced = False  # the next election is a leadership transfer
@@ -664,8 +669,27 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
                 _log.exception("apply_failed", index=self.applied_index + 1)
             self.fail(error)
         finally:
-            if time.monotonic() - began_s >= SLOW_APPLY_S:
+            if (took_s := time.monotonic() - began_s) >= SLOW_APPLY_S:
                 self._batch_from_index = self.applied_index + 1 + UNBATCHED_ENTRIES
+                if took_s >= LONG_APPLY_S:
+                    self.allow_for_pause(took_s)
+
+    def allow_for_pause(self, pause_s: float) -> None:
+        """Extend the timeouts after a long entry. This master heard nothing, and its followers will pause as well."""
+        self.election_deadline_s += pause_s
+        self.conf.leaderFallbackTimeout = self.conf.raftMaxTimeout + 3 * pause_s
+        self._allowance_ends_s = time.monotonic() + self.conf.leaderFallbackTimeout
+
+    def end_allowance(self, now_s: float) -> None:
+        if now_s >= self._allowance_ends_s:
+            self.conf.leaderFallbackTimeout = self.conf.raftMaxTimeout
+
+    def may_leader_be_applying(self, now_s: float) -> bool:
+        """Return whether a large entry, which this follower has yet to apply, can explain the leader's silence."""
+        position = max(0, self.applied_index + 1 - self.journal.first_index)
+        size = max((len(command) for command, _, _ in self.journal.entries[position:]), default=0)
+        allowed_s = self.timeout_min_s + min(APPLY_MAX_S, APPLY_S_PER_MIB * size / 2**20)
+        return size >= LARGE_ENTRY_SIZE and now_s < self.leader_seen_at_s + allowed_s
 
     # --- checkpoints -----------------------------------------------------------------------------------------
 

@@ -481,6 +481,7 @@ class RaftNode:
         now = self._timers_run_at_s = time.monotonic()
         self._schedule_timers(self.heartbeat_s)  # first, so that an exception below does not stop the timers
         engine, interval_s = self.engine, self.heartbeat_s
+        engine.end_allowance(now)
         self._compare_states(now)
         if self.excluded:
             return
@@ -586,7 +587,7 @@ class RaftNode:
         engine, journal = self.engine, self.journal
         engine.election_deadline_s = now + engine.random_timeout_s()
         engine.is_forced = False
-        if not engine.is_voter:
+        if not engine.is_voter or engine.may_leader_be_applying(now):
             return
         number = self._prevote_round.begin()
         self.transport.broadcast(PreVote(journal.term, number, journal.term + 1, journal.last_index, journal.last_term))

@@ -13,6 +13,7 @@ import pytest
 from dfs.errors import ConfigError, StorageCorrupt
 from dfs.raft import engine
 from dfs.raft.engine import CANDIDATE, FOLLOWER, LEADER, EngineStopped, check_library
+from dfs.raft.replicated_log import encode_commands
 from dfs.raft.storage.checkpoint import (
     CheckpointHead,
     CheckpointSender,
@@ -430,6 +431,34 @@ def test_election_timeouts_allow_for_the_fork_of_a_large_state(
     monkeypatch.setattr(library, "monotonicTime", lambda: time.monotonic() + silence_s)
     node.engine.tick()
     assert node.engine.is_leader == is_patient
+
+
+@pytest.mark.guarantee("A large state does not cause elections")
+@pytest.mark.parametrize(("size", "is_patient"), [(100_000, False), (2**20, True)])
+def test_follower_waits_while_the_leader_may_be_applying_a_large_entry(node: Node, size: int, is_patient: bool) -> None:
+    large = encode_commands([bytes(size)])
+    filled(node).get("b", append(10, [(large, 11, 1)]))
+    late_s = node.engine.leader_seen_at_s + ELECTION_TIMEOUT_S[0]
+    assert node.engine.may_leader_be_applying(late_s + 1) == is_patient
+    assert not node.engine.may_leader_be_applying(late_s + engine.APPLY_MAX_S)
+    node.get("b", append(11, [], commit=11))
+    while node.engine.has_more_work:
+        node.engine.tick()
+    assert not node.engine.may_leader_be_applying(node.engine.leader_seen_at_s + ELECTION_TIMEOUT_S[0] + 1)
+
+
+@pytest.mark.guarantee("A large state does not cause elections")
+def test_leader_waits_while_its_followers_repeat_a_slow_entry(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    silence_s = 1.5 * ELECTION_TIMEOUT_S[1]
+    node.lead()
+    node.engine.allow_for_pause(ELECTION_TIMEOUT_S[1])
+    monkeypatch.setattr(library, "monotonicTime", lambda: time.monotonic() + silence_s)
+    node.engine.end_allowance(time.monotonic())
+    node.engine.tick()
+    assert node.engine.is_leader
+    node.engine.end_allowance(time.monotonic() + 10 * silence_s)
+    node.engine.tick()
+    assert not node.engine.is_leader
 
 
 def test_second_checkpoint_does_not_disturb_an_installation(node: Node) -> None:
