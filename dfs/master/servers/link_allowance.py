@@ -8,11 +8,11 @@ in that hour or have written in the minutes before it. Each new leader starts wi
 import math
 from typing import Final
 
-BASE_SIZE: Final = 6 * 1024 * 1024  # bytes for each machine that the bucket holds without writes
-HOURLY_SIZE: Final = 3 * 1024 * 1024  # bytes for each machine that it gains in an hour
-WRITTEN_SHARE: Final = 0.1
+BASE_SIZE: Final = 12 * 1024 * 1024  # bytes for each machine that the bucket holds without writes
+HOURLY_SIZE: Final = 8 * 1024 * 1024  # bytes for each machine that it gains in an hour
+WRITTEN_SHARE: Final = 0.2  # a tenth of what the servers send each other for three replicas
 WRITTEN_LIFE_S: Final = 300.0  # the time constant with which unused credit for writes decays
-CHECKS_PER_MACHINE: Final = 12  # that a full bucket pays for; half of them can judge all links of the ring
+CHECKS_PER_MACHINE: Final = 16  # that a full bucket pays for; six can judge a machine's links
 
 
 class Allowance:

@@ -27,9 +27,12 @@ TRANSFER_AGE_MAX_S: Final = 5.0  # also of a machine's total traffic
 ROUTINE_CHECK_S: Final = 15.0  # between samples of a link that is not in doubt
 DOUBT_CHECK_S: Final = 1.0  # between checks of a link in doubt
 KNOWN_CHECK_S: Final = 5.0  # between checks of a link that all kept checks have found bad
-# The shares of the allowance that checks must leave. Only those of a changing link may use the last part, so that
-# passing doubts, which are frequent under load, do not delay the verdict on a real fault.
-ROUTINE_RESERVE, DOUBT_RESERVE = 0.5, 0.25
+# The shares of the allowance that checks must leave, by their purpose. A new fault can stop the writes that refill the
+# allowance, so neither the last fault nor passing doubts, which are frequent under load, may use what its verdict needs.
+ROUTINE_RESERVE: Final = 0.6
+WATCH_RESERVE: Final = 0.45  # for a link that is known to be bad, or that shares an end with a changing one
+RECOVERY_RESERVE: Final = 0.25
+DOUBT_RESERVE: Final = 0.125  # until a check has confirmed the doubt
 DOUBT_FACTOR: Final = 3.0  # a link that is this much slower than the usual speed is in doubt
 LOSS_MIN: Final = 0.015  # as is one that resends this share of its packets
 
@@ -85,7 +88,7 @@ class Links:
     """The samples of one leadership. A machine is named as in dfs.rules.protection."""
 
     def __init__(self, heartbeat_interval_s: float) -> None:
-        self.check_size = 0  # the most payload that an ordered check may send
+        self.check_size = LINK_CHECK_SIZE_MAX  # the most payload that an ordered check may send
         self._scale = max(1.0, heartbeat_interval_s)  # orders and samples travel with the heartbeats
         self._transfer_age_max_s = self._scale * TRANSFER_AGE_MAX_S
         self._allowance = Allowance()
@@ -177,10 +180,12 @@ class Links:
                 due_s = direction.ordered_s + KNOWN_CHECK_S
             else:  # a good real transfer saves the check
                 due_s = direction.active_s + (KNOWN_CHECK_S if is_witness else ROUTINE_CHECK_S)
-            if key in changing or (is_witness and key in doubted):
-                reserve = 0.0
+            if key in undecided and key in doubted:
+                reserve = 0.0 if is_witness else DOUBT_RESERVE
+            elif key in undecided:
+                reserve = RECOVERY_RESERVE
             else:
-                reserve = DOUBT_RESERVE if is_witness or key in doubted else ROUTINE_RESERVE
+                reserve = WATCH_RESERVE if is_witness or key in doubted else ROUTINE_RESERVE
             if now_s >= due_s and self._allowance.take(charge, reserve):
                 direction.ordered_s, direction.charged_size = now_s, charge
                 due[key[0]].append(key[1])

@@ -46,7 +46,7 @@ NAMES_OF_EVERY_BUILD = {
     " register_at_fork removexattr rename replace rmdir sendfile set_blocking set_inheritable setns setsid"
     " setxattr statvfs symlink sync sysconf timerfd_create truncate uname unlink waitid waitpid"
     " waitstatus_to_exitcode writev",
-    "resource": "RLIMIT_NOFILE RLIM_INFINITY getrlimit setrlimit",
+    "resource": "RLIMIT_AS RLIMIT_NOFILE RLIM_INFINITY getrlimit setrlimit",
     "select": "EPOLLET EPOLLIN EPOLLONESHOT PIPE_BUF POLLERR POLLIN POLLOUT epoll poll select",
     "signal": "Handlers SIGCHLD SIGCONT SIGHUP SIGKILL SIGQUIT SIGSTOP SIGTSTP SIGUSR1 SIG_BLOCK SIG_SETMASK"
     " SIG_UNBLOCK pthread_sigmask raise_signal set_wakeup_fd sigtimedwait valid_signals",

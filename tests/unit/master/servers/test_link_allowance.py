@@ -46,7 +46,8 @@ class Network:
         self._running = [it for it in self._running if it[0] > self.now_s]
         for ends in "ab", "bc", "ca":
             if speed := self.transfer_speed(ends):
-                self.links.record(*ends, LinkSample("", speed, 1000), self.now_s)
+                resent_count = 10 * max(map(self.losses.get, ends))
+                self.links.record(*ends, LinkSample("", speed, 1000, resent_count), self.now_s)
         self.links.expire(self.now_s)
         servers = [Vitals(Location(it.encode(), it, it), 10, 0, 0) for it in self.speeds]
         self.verdict = judge(servers, self.links, self.now_s, self.verdict, Leaders())
@@ -90,7 +91,7 @@ def test_checks_of_an_hour_are_bounded(mbit: int, write_rate: int, condition: Ca
     network = Network(mbit, write_rate)
     condition(network)
     network.suspects_over(HOUR_S)
-    assert 10 * MIB < sum(network.sent_sizes) <= 3 * 9 * MIB + network.written_size / 10
+    assert 10 * MIB < sum(network.sent_sizes) <= 3 * 20 * MIB + network.written_size / 5
 
 
 def test_credit_for_writes_is_not_spent_long_after_them() -> None:
@@ -100,7 +101,7 @@ def test_credit_for_writes_is_not_spent_long_after_them() -> None:
     network.now_s += HOUR_S  # an idle cluster orders no checks, and so spends nothing
     throttled_client(network)
     network.suspects_over(600)
-    assert 0 < sum(network.sent_sizes[-600:]) < 3 * 7 * MIB
+    assert 0 < sum(network.sent_sizes[-600:]) < 3 * 14 * MIB
 
 
 @pytest.mark.parametrize("fault", [slow, lossy])
@@ -114,6 +115,21 @@ def test_bad_link_is_named_and_cleared_under_load(mbit: int, write_rate: int, fa
     assert network.suspects_over(200) == ["b"]
     network.speeds["b"], network.losses["b"] = mbit * MBIT, 0
     assert network.suspects_over(60 if fault is slow else 180) == ["b", ""]
+
+
+@pytest.mark.parametrize("fault", [slow, lossy])
+def test_fault_soon_after_another_is_named_although_it_stops_the_writes(fault: Callable[[Network], None]) -> None:
+    network = Network(100, MIB)
+    network.transfer_speed = lambda ends: network.speed(ends) if network.now_s % 4 == 0 else 0
+    network.suspects_over(30)
+    for _ in range(6):
+        fault(network)
+        network.write_rate = 0
+        assert network.suspects_over(30)[-1] == "b"
+        network.suspects_over(30)
+        network.speeds["b"], network.losses["b"], network.write_rate = 100 * MBIT, 0, MIB
+        assert any(network.suspects_over(1) == [""] for _ in range(200))
+        network.suspects_over(10)
 
 
 @pytest.mark.parametrize("names", ["abc", "abcde"])
