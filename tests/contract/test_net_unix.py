@@ -165,7 +165,9 @@ def test_bulk_connection_on_one_machine_has_no_tls(key: ClusterKey) -> None:
     assert served.requests == [(USER if key is USER_KEY else Caller(), f"process {os.getpid()} on this machine")]
 
 
-@pytest.mark.parametrize("options", [{"bulk": False}, {"local": False}, {"bandwidth": Bandwidth(10**9)}], ids=str)
+@pytest.mark.parametrize(
+    "options", [{"bulk": False}, {"local": False}, {"bandwidth": Bandwidth(10**9)}], ids=lambda it: next(iter(it))
+)
 def test_other_connections_keep_tls(options: dict[str, Any]) -> None:
     with serving(DualListener(new_port())) as served:
         assert uses_tls(served.address, **options)
