@@ -47,13 +47,13 @@ def write(report: Report, path: Path) -> None:
 def section(report: Report, chart: str) -> str:
     round_trips = " and ".join(f"{seconds * 1000:.2f} ms ({link})" for link, seconds in report.round_trips_s.items())
     guarantees = (
-        "dfs encrypts all traffic with TLS, as it does by default on several machines. The peers encrypt nothing.",
         f"dfs syncs data and metadata before it acknowledges `close` or `fsync`. Its {MASTERS} masters fail over.",
         f"With [write-back](mount.md#write-back) (`{RELAXED_OPTIONS}`), it syncs at `fsync`, not at `close`.",
         *(f"{peer.NAME} {peer.GUARANTEES}" for peer in PEERS.values()),
     )
     method = (
         f"All systems keep {REPLICAS} replicas. GlusterFS has {REPLICAS} servers, and the others {CHUNK_SERVERS}. "
+        "dfs uses TLS, as it does by default on several machines, and the peers encrypt nothing. "
         f"{python_build(report)} {origin(report)} To reproduce them, run as root:"
     )
     blocks = (

@@ -3,6 +3,8 @@
 The allowance is a token bucket for the whole cluster, since a machine that is avoided has little traffic of its own.
 In any hour, checks send at most `BASE_SIZE + HOURLY_SIZE` for each machine, plus `WRITTEN_SHARE` of what clients write
 in that hour or have written in the minutes before it. Each new leader starts with a full bucket.
+
+Credit for writes enters the bucket gradually, so that it keeps coming while a bad link stops the writes.
 """
 
 import math
@@ -11,7 +13,7 @@ from typing import Final
 BASE_SIZE: Final = 12 * 1024 * 1024  # bytes for each machine that the bucket holds without writes
 HOURLY_SIZE: Final = 8 * 1024 * 1024  # bytes for each machine that it gains in an hour
 WRITTEN_SHARE: Final = 0.2  # a tenth of what the servers send each other for three replicas
-WRITTEN_LIFE_S: Final = 300.0  # the time constant with which unused credit for writes decays
+WRITTEN_LIFE_S: Final = 300.0  # the time constant with which credit for writes enters the bucket
 CHECKS_PER_MACHINE: Final = 16  # that a full bucket pays for; six can judge a machine's links
 
 
@@ -35,10 +37,10 @@ class Allowance:
         """Add the gain since the last call. `written_size` is the running total of what clients have written."""
         elapsed_s = now_s - self._refilled_s
         decay = math.exp(-elapsed_s / WRITTEN_LIFE_S)
-        earned_size = decay * WRITTEN_SHARE * (written_size - self._written_size)
+        credit_size = self._credit_size + WRITTEN_SHARE * (written_size - self._written_size)
         self._machine_count, self._written_size, self._refilled_s = machine_count, written_size, now_s
-        self._credit_size = decay * self._credit_size + earned_size
-        self.give(earned_size + HOURLY_SIZE * machine_count * elapsed_s / 3600)
+        self._credit_size = decay * credit_size
+        self.give(credit_size - self._credit_size + HOURLY_SIZE * machine_count * elapsed_s / 3600)
 
     def take(self, size: int, reserve: float) -> bool:
         """Take `size` bytes, unless that would leave less than the share `reserve` of a full bucket."""

@@ -27,12 +27,9 @@ TRANSFER_AGE_MAX_S: Final = 5.0  # also of a machine's total traffic
 ROUTINE_CHECK_S: Final = 15.0  # between samples of a link that is not in doubt
 DOUBT_CHECK_S: Final = 1.0  # between checks of a link in doubt
 KNOWN_CHECK_S: Final = 5.0  # between checks of a link that all kept checks have found bad
-# The shares of the allowance that checks must leave, by their purpose. A new fault can stop the writes that refill the
-# allowance, so neither the last fault nor passing doubts, which are frequent under load, may use what its verdict needs.
-ROUTINE_RESERVE: Final = 0.6
-WATCH_RESERVE: Final = 0.45  # for a link that is known to be bad, or that shares an end with a changing one
-RECOVERY_RESERVE: Final = 0.25
-DOUBT_RESERVE: Final = 0.125  # until a check has confirmed the doubt
+# The shares of the allowance that checks must leave. Only those that confirm a new fault may use the last part. All
+# other links in doubt take turns, so that none can starve another.
+ROUTINE_RESERVE, DOUBT_RESERVE = 0.6, 0.25
 DOUBT_FACTOR: Final = 3.0  # a link that is this much slower than the usual speed is in doubt
 LOSS_MIN: Final = 0.015  # as is one that resends this share of its packets
 
@@ -168,6 +165,7 @@ class Links:
         undecided = {key for key, it in sampled.items() if _is_undecided(it, usual)}
         changing = {key for key in undecided if _has_failed(sampled[key]) or _has_bad_checks(sampled[key], usual)}
         ends = {machine for key in changing for machine in key}
+        failing_ends = {machine for key in changing & doubted for machine in key}
         witnesses = {key for key, it in sampled.items() if it.checks and not ends.isdisjoint(key)}
         keys, due = {*_ring(machines), *doubted, *witnesses}, defaultdict[str, list[str]](list)
         for key in sorted(keys, key=lambda it: (self._directions[it].ordered_s, it)):
@@ -180,12 +178,10 @@ class Links:
                 due_s = direction.ordered_s + KNOWN_CHECK_S
             else:  # a good real transfer saves the check
                 due_s = direction.active_s + (KNOWN_CHECK_S if is_witness else ROUTINE_CHECK_S)
-            if key in undecided and key in doubted:
-                reserve = 0.0 if is_witness else DOUBT_RESERVE
-            elif key in undecided:
-                reserve = RECOVERY_RESERVE
+            if key in doubted and not failing_ends.isdisjoint(key):
+                reserve = 0.0
             else:
-                reserve = WATCH_RESERVE if is_witness or key in doubted else ROUTINE_RESERVE
+                reserve = DOUBT_RESERVE if is_witness or key in doubted else ROUTINE_RESERVE
             if now_s >= due_s and self._allowance.take(charge, reserve):
                 direction.ordered_s, direction.charged_size = now_s, charge
                 due[key[0]].append(key[1])

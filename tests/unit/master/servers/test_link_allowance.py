@@ -128,8 +128,19 @@ def test_fault_soon_after_another_is_named_although_it_stops_the_writes(fault: C
         assert network.suspects_over(30)[-1] == "b"
         network.suspects_over(30)
         network.speeds["b"], network.losses["b"], network.write_rate = 100 * MBIT, 0, MIB
-        assert any(network.suspects_over(1) == [""] for _ in range(200))
+        assert any(network.suspects_over(1) == [""] for _ in range(300))
         network.suspects_over(10)
+
+
+def test_link_is_cleared_although_another_is_always_in_doubt() -> None:
+    network = Network(100, MIB)
+    network.suspects_over(30)
+    slow(network)
+    assert network.suspects_over(60) == ["", "b"]
+    network.transfer_speed = lambda ends: MBIT if ends == "ca" else 0  # the suspect gets no real transfers
+    network.suspects_over(300)
+    network.speeds["b"] = 100 * MBIT
+    assert network.suspects_over(120) == ["b", ""]
 
 
 @pytest.mark.parametrize("names", ["abc", "abcde"])
