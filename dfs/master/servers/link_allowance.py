@@ -13,7 +13,7 @@ from typing import Final
 BASE_SIZE: Final = 12 * 1024 * 1024  # bytes for each machine that the bucket holds without writes
 HOURLY_SIZE: Final = 8 * 1024 * 1024  # bytes for each machine that it gains in an hour
 WRITTEN_SHARE: Final = 0.2  # a tenth of what the servers send each other for three replicas
-WRITTEN_LIFE_S: Final = 300.0  # the time constant with which credit for writes enters the bucket
+WRITTEN_LIFE_S: Final = 150.0  # the time constant with which credit for writes enters the bucket
 CHECKS_PER_MACHINE: Final = 16  # that a full bucket pays for; six can judge a machine's links
 
 

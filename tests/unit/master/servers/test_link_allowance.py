@@ -125,8 +125,8 @@ def test_fault_soon_after_another_is_named_although_it_stops_the_writes(fault: C
     for _ in range(6):
         fault(network)
         network.write_rate = 0
-        assert network.suspects_over(30)[-1] == "b"
-        network.suspects_over(30)
+        assert network.suspects_over(40)[-1] == "b"
+        network.suspects_over(20)
         network.speeds["b"], network.losses["b"], network.write_rate = 100 * MBIT, 0, MIB
         assert any(network.suspects_over(1) == [""] for _ in range(300))
         network.suspects_over(10)
