@@ -40,6 +40,8 @@ CONTENT_SIZE_MAX: Final = 1024 * 1024  # bytes of a file that is read in a batch
 COMPLETIONS_MAX: Final = 200  # candidates per completion
 COMPLETION_TIMEOUT_S: Final = 2.0  # short, because the user is waiting at the prompt
 
+type _Listed = FileStatus | None  # `dataclass` evaluates an annotation, which would resolve the lazy import
+
 
 @dataclass(frozen=True, slots=True)
 class Operand:
@@ -50,7 +52,7 @@ class Operand:
 
     typed: str
     path: str
-    listed: FileStatus | None = field(default=None, compare=False)  # from the listing in which a pattern found it
+    listed: _Listed = field(default=None, compare=False)  # from the listing in which a pattern found it
 
     def child(self, name: str, listed: FileStatus | None = None) -> Operand:
         """Return the child `name`, displayed as `a/b`, `/b` or `./b`, or as `b` in the current directory."""

@@ -12,7 +12,7 @@ from dfs.cli.context import Cli
 from dfs.cli.group import cli
 from dfs.client.rpc.masters import Masters
 from dfs.errors import QuotaExceeded
-from dfs.net.messages import Message
+from dfs.net.messages import FollowChanges, KeepOpen, Message
 from tests.support.in_process.cluster import MemoryCluster
 
 pytestmark = pytest.mark.long
@@ -85,7 +85,8 @@ def requests(cluster: MemoryCluster, tmp_path: Path, monkeypatch: pytest.MonkeyP
     call = Masters.call_reporting_resends
 
     def recording(masters: Masters, message: Message, *arguments: Any, **options: Any) -> tuple[Message, bool]:
-        names.append(type(message).__name__)
+        if not isinstance(message, FollowChanges | KeepOpen):  # a mount of an earlier module may still send these
+            names.append(type(message).__name__)
         return call(masters, message, *arguments, **options)
 
     monkeypatch.setattr(Masters, "call_reporting_resends", recording)
