@@ -28,7 +28,7 @@ from dfs.config import MIB
 
 GROUPS: Final = ("bulk", "tree", "calls")  # the groups that contain the page's workloads
 INTRODUCTION: Final = (
-    "In every benchmark, the servers and clients share one machine, and reads come from the servers' page cache. "
+    "In every benchmark, the servers and clients share one machine, and repeated reads come from the page cache. "
     "Ratios are computed per round; above 1, dfs is faster. Rates for several clients are totals. The docstrings in "
     "bench/ have the detailed methods, and [Reliability](reliability.md) has the duration of a failover."
 )
