@@ -24,11 +24,8 @@ def is_sample(sent: Sent) -> bool:
 
 
 def speed_of(sent: Sent) -> int:
-    """Return the bytes per second of a sample, or a lower bound if too little was sent for one.
-
-    Faster links than a sample can tell apart all get the same speed.
-    """
-    return max(1, round(sent.size / max(sent.network_s, SAMPLE_S * max(1, sent.size / SAMPLE_SIZE))))
+    """Return the bytes per second of a sample. Faster links than a sample can tell apart all get the same speed."""
+    return max(1, round(sent.size / max(sent.network_s, SAMPLE_S * sent.size / SAMPLE_SIZE)))
 
 
 class LinkMeter:

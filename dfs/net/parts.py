@@ -654,8 +654,6 @@ class LinkSample(Part, frozen=True, array_like=True):
     segment_count: int = 0  # TCP segments sent
     resent_count: int = 0  # those of them that were retransmissions
     is_check: bool = False  # a test transfer that the leader has ordered
-    is_lower_bound: bool = False  # the check reached its size limit, so the link may be faster than `speed`
-    size: int = 0  # bytes of payload that the check has sent
 
 
 class ServerLoad(Part, frozen=True, array_like=True):

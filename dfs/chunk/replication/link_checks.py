@@ -1,7 +1,7 @@
 """Test transfers to other chunk servers, which the leader orders if real transfers leave the state of a link in doubt.
 
 A check first sends single packets, which cannot overflow a queue, so their retransmissions show the link's own loss.
-It then sends ever larger messages until they are a sample of the link's speed, or reach the leader's size limit.
+It then sends ever larger messages until they are a sample of the link's speed.
 """
 
 from collections.abc import Sequence
@@ -34,11 +34,11 @@ class LinkChecks:
     def __init__(self, peers: PeerConnections) -> None:
         self._peers = peers
         self._changed = Condition()
-        self._waiting: dict[str, int] = {}  # the size limits by address; the first is being checked
+        self._waiting: dict[str, None] = {}  # an ordered set, whose first address is being checked
 
-    def order(self, addresses: Sequence[str], size_max: int = 0) -> None:
+    def order(self, addresses: Sequence[str]) -> None:
         with self._changed:
-            self._waiting.update(dict.fromkeys(addresses, size_max))
+            self._waiting.update(dict.fromkeys(addresses))
             self._changed.notify()
 
     def run(self, stop: Event) -> None:
@@ -49,59 +49,50 @@ class LinkChecks:
                 address = next(iter(self._waiting), None)
             if address is not None:
                 try:
-                    self.check(address, self._waiting[address])
+                    self.check(address)
                 except Exception:
                     log.exception("link_check_failed")
                 with self._changed:
                     del self._waiting[address]
 
-    def check(self, address: str, size_max: int) -> None:
+    def check(self, address: str) -> None:
         """Check the link to a server, and record the result. A server that refuses the check has been reached."""
-        check, packets, speed, is_lower_bound = _Check(size_max), Sent(), 0, False
+        packets, speed = Sent(), 0
         try:
             with self._peers.take(address, Deadline.after(STEP_TIMEOUT_S)) as channel:
                 if not tcp_sent(channel.fileno()).size:
                     return  # this system has no counters
                 self._peers.meter.interface = interface_of(channel.fileno())
-                packets = check.send_packets(channel)
-                sent = check.send_sample(channel)
-                speed, is_lower_bound = speed_of(sent), not is_sample(sent)
+                packets = _send_packets(channel)
+                speed = speed_of(_send_sample(channel))
         except (ConnectionFailed, DeadlineExceeded) as error:
             log.debug("link_check_unanswered", address=address, reason=error.message)
         except DfsError:
             return
-        counts = packets.segment_count, packets.resent_count
-        sample = LinkSample(address, speed, *counts, is_check=True, is_lower_bound=is_lower_bound, size=check.size)
-        self._peers.meter.record(sample)
+        self._peers.meter.record(LinkSample(address, speed, packets.segment_count, packets.resent_count, is_check=True))
 
 
-class _Check:
-    """The messages of one check. `size` counts their payload, which never exceeds `size_max`."""
+def _send_packets(channel: Channel) -> Sent:
+    before, until = tcp_sent(channel.fileno()), Deadline.after(PACKETS_TIME_S)
+    for _ in range(PACKET_COUNT):
+        _send(channel, PACKET_SIZE)
+        if until.has_passed:
+            break
+    return tcp_sent(channel.fileno()).since(before)
 
-    def __init__(self, size_max: int) -> None:
-        self.size, self._size_max = 0, size_max
 
-    def send_packets(self, channel: Channel) -> Sent:
-        before, until = tcp_sent(channel.fileno()), Deadline.after(PACKETS_TIME_S)
-        for _ in range(PACKET_COUNT):
-            self._send(channel, PACKET_SIZE)
-            if until.has_passed:
-                break
-        return tcp_sent(channel.fileno()).since(before)
+def _send_sample(channel: Channel) -> Sent:
+    before, size, sent = tcp_sent(channel.fileno()), MESSAGE_SIZE_MIN, Sent()
+    while not is_sample(sent):
+        _send(channel, size)
+        size, sent = min(2 * size, SAMPLE_SIZE // 4), tcp_sent(channel.fileno()).since(before)
+    return sent
 
-    def send_sample(self, channel: Channel) -> Sent:
-        before, size, sent = tcp_sent(channel.fileno()), MESSAGE_SIZE_MIN, Sent()
-        while not is_sample(sent) and self.size < self._size_max:
-            self._send(channel, size)
-            size, sent = min(2 * size, SAMPLE_SIZE // 4), tcp_sent(channel.fileno()).since(before)
-        return sent
 
-    def _send(self, channel: Channel, size: int) -> None:
-        """Send `size` bytes, or as many as the limit leaves, and wait for the reply."""
-        size = min(size, self._size_max - self.size)
-        self.size += size
-        deadline, piece = Deadline.after(STEP_TIMEOUT_S), bytes(min(size, PIECE_SIZE))
-        channel.send(m.CheckLink(), deadline, payload_size=size)
-        for offset in range(0, size, PIECE_SIZE):
-            channel.send_bytes(piece[: size - offset], deadline)
-        channel.receive(deadline)
+def _send(channel: Channel, size: int) -> None:
+    """Send `size` bytes and wait for the reply."""
+    deadline, piece = Deadline.after(STEP_TIMEOUT_S), bytes(min(size, PIECE_SIZE))
+    channel.send(m.CheckLink(), deadline, payload_size=size)
+    for _ in range(size // len(piece)):
+        channel.send_bytes(piece, deadline)
+    channel.receive(deadline)

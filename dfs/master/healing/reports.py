@@ -295,7 +295,6 @@ class Reports:
             level=self._state.level,
             clock_ms=self._clock.wall_ms(),
             link_checks=self._view.take_link_checks(server_id),
-            link_check_size=self._view.links.check_size,
         )
 
     async def _apply_changes(self, message: m.Heartbeat, session: ServerSession) -> None:

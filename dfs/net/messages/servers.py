@@ -18,7 +18,6 @@ from dfs.rules.ids import ChunkHandle, ServerId
 
 REPORT_PAGE_MAX = 5000  # replicas in one ChunkReport
 HEARTBEAT_CHANGES_MAX = 5000  # added and removed replicas in one Heartbeat
-LINK_CHECK_SIZE_MAX = 48 * 1024 * 1024  # bytes of one link check; enough to measure any link
 COPIES_WAITING_MAX = 512  # copy orders queued on one chunk server; enough small ones to outlast a heartbeat
 ORDERS_MAX = 1000  # orders in one reply
 LINK_SAMPLES_MAX = 32  # in one Heartbeat
@@ -106,7 +105,6 @@ class HeartbeatReply(Message, frozen=True, array_like=True):
     activated: tuple[tuple[bytes, int, int], ...] = ()  # keys that were recently enabled: ID, generation, time in ms
     link_checks: tuple[str, ...] = ()  # the addresses of chunk servers to which to send test transfers
     is_new: bool = False  # the cluster has neither stored a file nor chosen its feature level, so `level` says nothing
-    link_check_size: int = LINK_CHECK_SIZE_MAX  # the most payload that each of `link_checks` may send
 
 
 @message(0x0304)

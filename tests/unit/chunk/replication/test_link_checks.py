@@ -10,7 +10,6 @@ from dfs.chunk import link_meter
 from dfs.chunk.link_meter import SAMPLE_S, SAMPLE_SIZE, LinkMeter
 from dfs.chunk.replication.chain import PeerConnections
 from dfs.chunk.replication.link_checks import LinkChecks
-from dfs.net.messages.servers import LINK_CHECK_SIZE_MAX
 from dfs.net.parts import LinkSample
 from dfs.system import network_counters
 from dfs.system.network_counters import Sent
@@ -21,25 +20,14 @@ def test_check_measures_a_running_server_and_fails_for_a_stopped_one(tmp_path: P
     with contextlib.closing(PeerConnections(KEY)) as peers:
         server = LoopbackChunkServer(tmp_path / "a")
         try:
-            LinkChecks(peers).check(server.address, LINK_CHECK_SIZE_MAX)
+            LinkChecks(peers).check(server.address)
         finally:
             server.close()
         assert peers.meter.interface == "lo"
         (sample,) = peers.meter.take()
         assert (sample.is_check, sample.speed > 0, sample.segment_count > 0) == (True, True, True)
-        assert not sample.is_lower_bound
-        LinkChecks(peers).check(server.address, LINK_CHECK_SIZE_MAX)
+        LinkChecks(peers).check(server.address)
         assert peers.meter.take()[-1] == LinkSample(server.address, 0, is_check=True)
-
-
-@pytest.mark.parametrize("size_max", [500, 600_001])
-def test_check_stops_at_its_size_limit(size_max: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(link_meter, "SAMPLE_S", 100.0)  # as if the link were very fast
-    with contextlib.closing(PeerConnections(KEY)) as peers, contextlib.closing(LoopbackChunkServer(tmp_path)) as server:
-        LinkChecks(peers).check(server.address, size_max)
-        (sample,) = peers.meter.take()
-    assert (sample.size, sample.is_lower_bound) == (size_max, True)
-    assert 0 < sample.speed < (size_max + 10_000) / 100
 
 
 def test_transfers_become_a_sample_once_they_outlast_the_clock_tick_and_slow_start() -> None:
