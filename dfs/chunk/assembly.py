@@ -76,7 +76,8 @@ class ChunkServer:
         self._orders = DeletionOrders(store, store.delete_all)
         self._watch = DiskMonitor(store.data_disks, on_return=self._request_restart)
         self._scrub = ServerScrub(store, config, lambda: service.active_streams)
-        self.leader, self._link_checks = LeaderConnection(masters, key), LinkChecks(service.peers)
+        self.leader = LeaderConnection(masters, key)
+        self._link_checks = LinkChecks(service.peers, service.meter.received_size)
         self.heartbeats = Heartbeats(
             store=store,
             leader=self.leader,
@@ -128,7 +129,7 @@ class ChunkServer:
         self._stop.set()
         self.heartbeats.wake()
         self._orders.wake()
-        self._link_checks.order(())
+        self._link_checks.wake()
         self.leader.close()
         self.service.replicator.close()
         for thread in self._threads:

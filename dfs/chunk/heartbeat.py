@@ -73,7 +73,7 @@ class Heartbeats:
     traffic: Callable[[], ClientTraffic] = ClientTraffic
     on_registered: Callable[[], None] = lambda: None
     links: LinkMeter = field(default_factory=LinkMeter)
-    check_links: Callable[[Sequence[str]], None] = lambda _addresses: None
+    check_links: Callable[[m.HeartbeatReply], None] = lambda _reply: None
     marks: MarkFiles = field(default_factory=MarkFiles)
     clock: Clock = SYSTEM_CLOCK
     page_max: int = m.REPORT_PAGE_MAX
@@ -197,7 +197,7 @@ class Heartbeats:
             self.replicator.queue.acknowledge(copies.failures)
             self.replicator.limit_rate(reply.copy_rate_max)
         if reply.link_checks:
-            self.check_links(reply.link_checks)
+            self.check_links(reply)
         if reply.mark is not None:
             self.marks.mark = reply.mark
         queue_orders(reply, self.orders, self.replicator)

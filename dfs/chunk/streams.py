@@ -167,6 +167,9 @@ class ChunkMeter:
         self.refused = CountersByLabel()  # by error code
         self._client_seen_s: dict[int | None, float] = {}  # by device
 
+    def received_size(self) -> int:
+        return self.bytes.values().get("in", 0)
+
     def client_traffic(self) -> ClientTraffic:
         sizes = self.client_bytes.values()
         return ClientTraffic(sizes.get("read", 0), sizes.get("written", 0))

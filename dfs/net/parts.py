@@ -654,6 +654,7 @@ class LinkSample(Part, frozen=True, array_like=True):
     segment_count: int = 0  # TCP segments sent
     resent_count: int = 0  # those of them that were retransmissions
     is_check: bool = False  # a test transfer that the leader has ordered
+    is_presumed: bool = False  # the check found nothing wrong within its size limit, so `speed` is not measured
 
 
 class ServerLoad(Part, frozen=True, array_like=True):

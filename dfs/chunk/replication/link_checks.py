@@ -1,14 +1,17 @@
 """Test transfers to other chunk servers, which the leader orders if real transfers leave the state of a link in doubt.
 
 A check first sends single packets, which cannot overflow a queue, so their retransmissions show the link's own loss.
-It then sends ever larger messages until they are a sample of the link's speed.
+It then sends ever larger messages until they are a sample of the link's speed, or reach the size that the server's
+allowance sets (dfs.chunk.replication.link_allowance). A link that sends that much in less time is presumed to be good.
 """
 
-from collections.abc import Sequence
+import time
+from collections.abc import Callable
 from typing import Final
 
-from dfs.chunk.link_meter import SAMPLE_SIZE, is_sample, speed_of
+from dfs.chunk.link_meter import SAMPLE_S, SAMPLE_SIZE, is_sample, speed_of
 from dfs.chunk.replication.chain import PeerConnections
+from dfs.chunk.replication.link_allowance import LinkAllowance
 from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel
@@ -24,6 +27,8 @@ PACKET_COUNT: Final = 100
 PACKETS_TIME_S: Final = 0.5  # after which no further packet is sent
 MESSAGE_SIZE_MIN: Final = 16 * 1024
 PIECE_SIZE: Final = 256 * 1024  # bytes of a message that are in memory at a time
+MESSAGE_OVERHEAD_SIZE: Final = 400  # bytes of a message's headers, its reply and their acknowledgements
+HEADERS_FACTOR: Final = 1.1  # for the packet headers and acknowledgements of the payload
 
 log = get_logger(__name__)
 
@@ -31,68 +36,92 @@ log = get_logger(__name__)
 class LinkChecks:
     """Runs the ordered checks one at a time, so that they do not slow each other. `run` is the thread's main loop."""
 
-    def __init__(self, peers: PeerConnections) -> None:
-        self._peers = peers
+    def __init__(self, peers: PeerConnections, received_size: Callable[[], int]) -> None:
+        self._peers, self._received_size = peers, received_size
+        self._allowance = LinkAllowance(time.monotonic())
         self._changed = Condition()
-        self._waiting: dict[str, None] = {}  # an ordered set, whose first address is being checked
+        self._waiting: dict[str, m.LinkUrgency] = {}  # by address, including the one that is being checked
+        self._usual_speed = 0
 
-    def order(self, addresses: Sequence[str]) -> None:
+    def order(self, reply: m.HeartbeatReply) -> None:
         with self._changed:
-            self._waiting.update(dict.fromkeys(addresses))
+            self._waiting |= dict.fromkeys(reply.link_checks, m.LinkUrgency.ROUTINE) | dict(reply.link_urgencies)
+            self._usual_speed = reply.link_speed
+            self._changed.notify()
+
+    def wake(self) -> None:
+        with self._changed:
             self._changed.notify()
 
     def run(self, stop: Event) -> None:
-        """Run checks until `stop` is set. The caller that sets `stop` must also call `order`."""
-        while not stop.is_set():
+        """Run checks until `stop` is set. The caller that sets `stop` must also call `wake`."""
+        while True:
             with self._changed:
                 self._changed.wait_for(lambda: self._waiting or stop.is_set())
-                address = next(iter(self._waiting), None)
-            if address is not None:
-                try:
-                    self.check(address)
-                except Exception:
-                    log.exception("link_check_failed")
-                with self._changed:
-                    del self._waiting[address]
+                if stop.is_set():
+                    return
+                address = min(self._waiting, key=self._allowance.checked_s)
+            try:
+                self.check(address, self._waiting[address])
+            except Exception:
+                log.exception("link_check_failed")
+            with self._changed:
+                del self._waiting[address]
 
-    def check(self, address: str) -> None:
-        """Check the link to a server, and record the result. A server that refuses the check has been reached."""
-        packets, speed = Sent(), 0
+    def check(self, address: str, urgency: m.LinkUrgency) -> None:
+        """Check the link to a server, and record the result. A server that refuses the check has been reached.
+
+        A check that the allowance does not cover is dropped; the leader orders it again.
+        """
+        self._allowance.refill(self._received_size(), time.monotonic())
+        if not (size_max := self._allowance.sample_size(address, urgency, self._usual_speed)):
+            return
+        packets, speed, is_presumed = Sent(), 0, False
         try:
             with self._peers.take(address, Deadline.after(STEP_TIMEOUT_S)) as channel:
                 if not tcp_sent(channel.fileno()).size:
                     return  # this system has no counters
                 self._peers.meter.interface = interface_of(channel.fileno())
-                packets = _send_packets(channel)
-                speed = speed_of(_send_sample(channel))
+                packets = self._send_packets(channel)
+                speed, is_presumed = checked_speed(self._send_sample(channel, size_max), self._usual_speed)
         except (ConnectionFailed, DeadlineExceeded) as error:
             log.debug("link_check_unanswered", address=address, reason=error.message)
         except DfsError:
             return
-        self._peers.meter.record(LinkSample(address, speed, packets.segment_count, packets.resent_count, is_check=True))
+        counts = packets.segment_count, packets.resent_count
+        sample = LinkSample(address, speed, *counts, is_check=True, is_presumed=is_presumed)
+        self._allowance.record(sample)
+        self._peers.meter.record(sample)
+
+    def _send_packets(self, channel: Channel) -> Sent:
+        before, until = tcp_sent(channel.fileno()), Deadline.after(PACKETS_TIME_S)
+        for _ in range(PACKET_COUNT):
+            self._send(channel, PACKET_SIZE)
+            if until.has_passed:
+                break
+        return tcp_sent(channel.fileno()).since(before)
+
+    def _send_sample(self, channel: Channel, left_size: int) -> Sent:
+        before, size, sent = tcp_sent(channel.fileno()), MESSAGE_SIZE_MIN, Sent()
+        while left_size and not is_sample(sent):
+            size = min(size, left_size)
+            self._send(channel, size)
+            left_size -= size
+            size, sent = min(2 * size, SAMPLE_SIZE // 4), tcp_sent(channel.fileno()).since(before)
+        return sent
+
+    def _send(self, channel: Channel, size: int) -> None:
+        """Send `size` bytes and wait for the reply."""
+        self._allowance.spend(round(HEADERS_FACTOR * size) + MESSAGE_OVERHEAD_SIZE)
+        deadline, piece = Deadline.after(STEP_TIMEOUT_S), bytes(min(size, PIECE_SIZE))
+        channel.send(m.CheckLink(), deadline, payload_size=size)
+        for offset in range(0, size, PIECE_SIZE):
+            channel.send_bytes(piece[: size - offset], deadline)
+        channel.receive(deadline)
 
 
-def _send_packets(channel: Channel) -> Sent:
-    before, until = tcp_sent(channel.fileno()), Deadline.after(PACKETS_TIME_S)
-    for _ in range(PACKET_COUNT):
-        _send(channel, PACKET_SIZE)
-        if until.has_passed:
-            break
-    return tcp_sent(channel.fileno()).since(before)
-
-
-def _send_sample(channel: Channel) -> Sent:
-    before, size, sent = tcp_sent(channel.fileno()), MESSAGE_SIZE_MIN, Sent()
-    while not is_sample(sent):
-        _send(channel, size)
-        size, sent = min(2 * size, SAMPLE_SIZE // 4), tcp_sent(channel.fileno()).since(before)
-    return sent
-
-
-def _send(channel: Channel, size: int) -> None:
-    """Send `size` bytes and wait for the reply."""
-    deadline, piece = Deadline.after(STEP_TIMEOUT_S), bytes(min(size, PIECE_SIZE))
-    channel.send(m.CheckLink(), deadline, payload_size=size)
-    for _ in range(size // len(piece)):
-        channel.send_bytes(piece, deadline)
-    channel.receive(deadline)
+def checked_speed(sent: Sent, usual_speed: int) -> tuple[int, bool]:
+    """Return the speed to report for a check, and whether it is only presumed."""
+    if is_sample(sent):
+        return speed_of(sent), False
+    return max(usual_speed, round(sent.size / max(SAMPLE_S, sent.network_s))), True

@@ -280,6 +280,7 @@ class Reports:
             await self._healing.plan_more()  # otherwise the server would idle until the next repair run
         copies, rate_max = self._copy_orders(server_id) if self._leadership.is_leader else ((), 0)
         session.heartbeat_count += 1
+        link_checks = self._view.take_link_checks(server_id)
         return m.HeartbeatReply(
             must_register=False,
             must_report=session.must_report(now_s),
@@ -294,7 +295,9 @@ class Reports:
             has_groups=self._state.parts.uses_erasure,
             level=self._state.level,
             clock_ms=self._clock.wall_ms(),
-            link_checks=self._view.take_link_checks(server_id),
+            link_checks=tuple(link_checks),
+            link_urgencies=tuple(link_checks.items()),
+            link_speed=round(self._view.verdict.usual_speed),
         )
 
     async def _apply_changes(self, message: m.Heartbeat, session: ServerSession) -> None:

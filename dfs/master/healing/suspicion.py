@@ -118,8 +118,8 @@ class SuspicionTask:
             return
         alive.sort(key=lambda it: not view.is_unreachable(it.server_id))
         chosen = {servers.layout[it.server_id].machine: it for it in alive}
-        for machine, others in view.links.due_checks(sorted(chosen), now_s).items():
-            chosen[machine].link_checks.update(chosen[other].address for other in others)
+        for (machine, other), urgency in view.links.due_checks(sorted(chosen), now_s).items():
+            chosen[machine].link_checks[chosen[other].address] = urgency
 
 
 class Redirects:

@@ -6,17 +6,19 @@ checked with test transfers between the servers (dfs.chunk.replication.link_chec
 
 import math
 from collections import defaultdict, deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from statistics import median_high
 from typing import Final, NamedTuple
 
+from dfs.net.messages import LinkUrgency
 from dfs.net.parts import LinkSample
 
 MACHINES_MIN: Final = 3  # a link between only two machines says nothing about which of them is slow
 WITNESS_COUNT: Final = 2  # the other machines that check a machine's link
 CHECKS_KEPT: Final = 3  # a link is as good as the best of this many checks
-CHECK_AGE_MAX_S: Final = 60.0
+CHECKS_AGE_MAX_S: Final = 1800.0  # of a direction's newest check; a server without traffic can afford only a few
+DIRECTION_AGE_MAX_S: Final = 60.0  # of a direction without checks
 TRANSFER_AGE_MAX_S: Final = 5.0  # also of a machine's total traffic
 ROUTINE_CHECK_S: Final = 15.0  # between samples of a link that is not in doubt
 DOUBT_CHECK_S: Final = 1.0  # between checks of a link in doubt
@@ -46,18 +48,24 @@ class _Direction:
     def latest(self) -> tuple[float, LinkSample] | None:
         return max(filter(None, (self.transfer, *self.checks)), key=lambda it: it[0], default=None)
 
+    @property
+    def active_s(self) -> float:
+        """The time of the latest sample or order."""
+        return max(self.ordered_s, (self.latest or (-math.inf,))[0])
+
     def speed(self) -> float:
         samples = [it for _, it in self.checks]
         if self.transfer is not None and self.is_transfer_recent:
             samples.append(self.transfer[1])
         return max((it.speed for it in samples), default=0)
 
-    def checked(self) -> Quality | None:
+    def checked(self, usual_speed: float) -> Quality | None:
         """Return the quality of this direction, or None if it has had too few checks."""
         if len(self.checks) < CHECKS_KEPT:
             return None
         checks = [it for _, it in self.checks]
-        return Quality(self.speed(), _loss(checks), any(not it.speed for it in checks))
+        speed = max(self.speed(), usual_speed) if any(it.is_presumed for it in checks) else self.speed()
+        return Quality(speed, _loss(checks), any(not it.speed for it in checks))
 
 
 def _loss(samples: Sequence[LinkSample]) -> float:
@@ -70,7 +78,7 @@ class Links:
 
     def __init__(self, heartbeat_interval_s: float) -> None:
         scale = max(1.0, heartbeat_interval_s)  # orders and samples travel with the heartbeats
-        self._check_age_max_s, self._transfer_age_max_s = scale * CHECK_AGE_MAX_S, scale * TRANSFER_AGE_MAX_S
+        self._direction_age_max_s, self._transfer_age_max_s = scale * DIRECTION_AGE_MAX_S, scale * TRANSFER_AGE_MAX_S
         self._directions = defaultdict[tuple[str, str], _Direction](_Direction)  # by sender and receiver
         self._traffic: dict[str, list[tuple[float, float]]] = {}  # by machine: the times and speeds of its reports
 
@@ -101,9 +109,9 @@ class Links:
         for key, direction in list(self._directions.items()):
             transfer = direction.transfer
             direction.is_transfer_recent = transfer is not None and now_s - transfer[0] <= self._transfer_age_max_s
-            while direction.checks and now_s - direction.checks[0][0] > self._check_age_max_s:
-                direction.checks.popleft()
-            if now_s - max(direction.ordered_s, (direction.latest or (-math.inf,))[0]) > self._check_age_max_s:
+            if direction.checks and now_s - direction.checks[-1][0] > CHECKS_AGE_MAX_S:
+                direction.checks.clear()
+            if not direction.checks and now_s - direction.active_s > self._direction_age_max_s:
                 del self._directions[key]
 
     def _best_speeds(self) -> dict[str, float]:
@@ -117,18 +125,18 @@ class Links:
     def usual_speed(self) -> float:
         return median_high(self._best_speeds().values() or [0.0])
 
-    def checked(self) -> dict[str, dict[str, Quality]]:
+    def checked(self, usual_speed: float) -> dict[str, dict[str, Quality]]:
         """Return the quality of each checked link in its worse direction, by the machines at either end."""
         found = defaultdict[str, dict[str, Quality]](dict)
         for (one, other), direction in self._directions.items():
-            if (quality := direction.checked()) is not None:
+            if (quality := direction.checked(usual_speed)) is not None:
                 back = found[one].get(other, quality)
                 speed, loss = min(quality.speed, back.speed), max(quality.loss, back.loss)
                 found[one][other] = found[other][one] = Quality(speed, loss, quality.has_failures or back.has_failures)
         return found
 
-    def due_checks(self, machines: Sequence[str], now_s: float) -> Mapping[str, list[str]]:
-        """Return the machines that each of the working `machines` should check now, and record that they were ordered.
+    def due_checks(self, machines: Sequence[str], now_s: float) -> dict[tuple[str, str], LinkUrgency]:
+        """Return the directions between the working `machines` to check now, and record that they were ordered.
 
         A machine checks its successors in a ring. If a link is in doubt, so are the ring's links at both of its ends,
         because they tell which end is at fault.
@@ -138,18 +146,22 @@ class Links:
         usual, working = self.usual_speed(), set(machines)
         doubted = {key for key, it in self._directions.items() if _is_in_doubt(it, usual) and working.issuperset(key)}
         ends = {machine for key in doubted for machine in key}
-        due = defaultdict[str, list[str]](list)
+        changing = {key for key in doubted if _is_changing(self._directions[key], usual)}
+        changing_ends = {machine for key in changing for machine in key}
+        due = {}
         for key in sorted({*_ring(machines), *doubted}):
             direction = self._directions[key]
             if ends.isdisjoint(key):
-                is_due = now_s - max(direction.ordered_s, (direction.latest or (-math.inf,))[0]) >= ROUTINE_CHECK_S
+                is_due = now_s - direction.active_s >= ROUTINE_CHECK_S
             else:
                 is_due = now_s - direction.ordered_s >= (
                     KNOWN_CHECK_S if _is_known(direction, usual) else DOUBT_CHECK_S
                 )
             if is_due:
                 direction.ordered_s = now_s
-                due[key[0]].append(key[1])
+                is_doubted = key in doubted or not changing_ends.isdisjoint(key)
+                urgency = LinkUrgency.DOUBTED if is_doubted else LinkUrgency.ROUTINE
+                due[key] = LinkUrgency.CHANGING if key in changing else urgency
         return due
 
 
@@ -159,7 +171,8 @@ def _ring(machines: Sequence[str]) -> Iterator[tuple[str, str]]:
 
 
 def _is_bad(sample: LinkSample, usual_speed: float) -> bool:
-    return not sample.speed or DOUBT_FACTOR * sample.speed < usual_speed or _loss([sample]) >= LOSS_MIN
+    is_slow = DOUBT_FACTOR * sample.speed < usual_speed and not sample.is_presumed
+    return not sample.speed or is_slow or _loss([sample]) >= LOSS_MIN
 
 
 def _is_in_doubt(direction: _Direction, usual_speed: float) -> bool:
@@ -171,3 +184,10 @@ def _is_known(direction: _Direction, usual_speed: float) -> bool:
     """Return whether all kept checks agree with the latest sample, so that another would hardly change anything."""
     verdicts = [_is_bad(it, usual_speed) for _, it in direction.checks]
     return verdicts == [_is_in_doubt(direction, usual_speed)] * CHECKS_KEPT
+
+
+def _is_changing(direction: _Direction, usual_speed: float) -> bool:
+    """Return whether a direction in doubt has more against it than a slow transfer, but is not confirmed to be bad."""
+    has_failed = direction.latest is not None and not direction.latest[1].speed
+    has_bad_check = bool(direction.checks) and _is_bad(direction.checks[-1][1], usual_speed)
+    return (has_failed or has_bad_check) and not _is_known(direction, usual_speed)

@@ -140,7 +140,7 @@ def _link_limps(
     """Return the machines whose links limp. Unless they are a minority, the network as a whole is at fault."""
     checked = {
         machine: {peer: quality for peer, quality in peers.items() if peer in machines}
-        for machine, peers in links.checked().items()
+        for machine, peers in links.checked(usual_speed).items()
         if machine in machines
     }
     unchecked = [it for it in leaders.yielded if it in machines and len(checked.get(it, ())) < WITNESS_COUNT]

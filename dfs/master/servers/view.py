@@ -17,7 +17,7 @@ from dfs.master.servers.suspects import WAIT_HANGING_MS, CatchUp, Verdict, Vital
 from dfs.master.servers.twins import Twins
 from dfs.master.servers.unclaimed import Unclaimed
 from dfs.master.state.views import RegisteredServer
-from dfs.net.messages import LINK_SAMPLES_MAX, Heartbeat
+from dfs.net.messages import LINK_SAMPLES_MAX, Heartbeat, LinkUrgency
 from dfs.net.parts import ClientTraffic, DiskReport, ScrubStatus
 from dfs.rules.feature_level import LEVEL_PREVIOUS
 from dfs.rules.ids import ChunkHandle, ServerId
@@ -143,7 +143,7 @@ class ServerView:
     boot_id: str = ""
     has_masked_boot_id: bool = False
     absences: Series = field(default_factory=Series)
-    link_checks: set[str] = field(default_factory=set)  # the addresses for its next heartbeat reply
+    link_checks: dict[str, LinkUrgency] = field(default_factory=dict)  # by address, for its next heartbeat reply
     exclusions: Series = field(default_factory=Series)  # from the allocations of clients
 
 
@@ -277,12 +277,12 @@ class ClusterView:
         self.client_read_size += server.traffic.read_size - before.read_size
         self.client_written_size += server.traffic.written_size - before.written_size
 
-    def take_link_checks(self, server_id: ServerId) -> tuple[str, ...]:
+    def take_link_checks(self, server_id: ServerId) -> dict[str, LinkUrgency]:
         """Return the addresses that a server should check now."""
-        if (server := self._servers.get(server_id)) is None or not server.link_checks:
-            return ()
-        addresses, server.link_checks = tuple(sorted(server.link_checks)), set()
-        return addresses
+        if (server := self._servers.get(server_id)) is None:
+            return {}
+        checks, server.link_checks = server.link_checks, {}
+        return checks
 
     def promise(self, server_id: ServerId, size: int) -> None:
         """Account for a chunk that was allocated on this server but may not be written yet."""

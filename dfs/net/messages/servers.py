@@ -6,6 +6,8 @@ hex if several servers have the same name.
 Sizes are in bytes. Timestamps count from the Unix epoch.
 """
 
+import enum
+
 import msgspec
 
 from dfs.errors import DfsError, from_code
@@ -82,6 +84,14 @@ class Heartbeat(Message, frozen=True, array_like=True):
     link_traffic: int = 0  # bytes per second on the network interface through which it reaches other servers
 
 
+class LinkUrgency(enum.IntEnum):
+    """How much of its allowance a chunk server may use for a link check."""
+
+    ROUTINE = 0
+    DOUBTED = 1  # the link looks bad, or can tell which end of a changing link is at fault
+    CHANGING = 2  # the link has failed or has had a bad check, and further checks must confirm that
+
+
 @message(0x0303)
 class HeartbeatReply(Message, frozen=True, array_like=True):
     """The leader's orders for a chunk server.
@@ -105,6 +115,8 @@ class HeartbeatReply(Message, frozen=True, array_like=True):
     activated: tuple[tuple[bytes, int, int], ...] = ()  # keys that were recently enabled: ID, generation, time in ms
     link_checks: tuple[str, ...] = ()  # the addresses of chunk servers to which to send test transfers
     is_new: bool = False  # the cluster has neither stored a file nor chosen its feature level, so `level` says nothing
+    link_urgencies: tuple[tuple[str, LinkUrgency], ...] = ()  # of `link_checks`, by address
+    link_speed: int = 0  # the usual speed of a link in bytes per second, if it is known
 
 
 @message(0x0304)
