@@ -72,7 +72,9 @@ FORK_S_PER_GIB = 0.25
 LONG_APPLY_S = 0.1  # an entry that takes longer would shorten the timeouts noticeably
 LARGE_ENTRY_SIZE = 256 * 1024  # bytes of an entry that may take that long
 APPLY_S_PER_MIB = 2.0  # a generous estimate for such an entry
-APPLY_MAX_S = 3.0  # the most that it adds to a failover
+APPLY_MAX_S = 3.0  # the most that such entries add to a failover
+PAUSE_FACTOR = 4  # the next entry, or another master, may take this much longer than the last long one
+PAUSE_MEMORY_S = 30.0
 _NEVER_S = float("inf")
 _ENDLESS = 1 << 60  # disables a limit of the library; dfs enforces its own
 _log = get_logger(__name__)
@@ -191,7 +193,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
         self.machine = machine
         self.election_deadline_s = 0.0
         self.campaign_delay_s = 0.0  # added to each election timeout, while this master limps
-        self._allowance_ends_s = 0.0  # of `allow_for_pause`
+        self._allowance_s = self._allowance_ends_s = 0.0  # of `allow_for_pause`
         self.leader_seen_at_s = time.monotonic()  # last message from a leader; at startup, assume that one is active
         self.may_campaign = False
         self.is_forced = False  # the next election is a leadership transfer
@@ -675,14 +677,22 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
                     self.allow_for_pause(took_s)
 
     def allow_for_pause(self, pause_s: float) -> None:
-        """Extend the timeouts after a long entry. This master heard nothing, and its followers will pause as well."""
-        self.election_deadline_s += pause_s
-        self.conf.leaderFallbackTimeout = self.conf.raftMaxTimeout + 3 * pause_s
-        self._allowance_ends_s = time.monotonic() + self.conf.leaderFallbackTimeout
+        """Extend the timeouts for a while after a long entry. All masters apply it, and similar ones tend to follow."""
+        allowance_s = max(self._allowance_s, min(APPLY_MAX_S, PAUSE_FACTOR * pause_s))
+        self.election_deadline_s += pause_s + allowance_s - self._allowance_s  # this master heard nothing meanwhile
+        self._allowance_s, self._allowance_ends_s = allowance_s, time.monotonic() + PAUSE_MEMORY_S
+        self._set_timeouts()
 
     def end_allowance(self, now_s: float) -> None:
-        if now_s >= self._allowance_ends_s:
-            self.conf.leaderFallbackTimeout = self.conf.raftMaxTimeout
+        if self._allowance_s and now_s >= self._allowance_ends_s:
+            self._allowance_s = 0.0
+            self._set_timeouts()
+
+    def _set_timeouts(self) -> None:
+        """Add the time to fork the state, and the allowance for long entries, to the configured timeouts."""
+        pause_s = FORK_S_PER_GIB * self.state_size / 2**30 + self._allowance_s
+        self.conf.raftMinTimeout = self.timeout_min_s + pause_s
+        self.conf.raftMaxTimeout = self.conf.leaderFallbackTimeout = self.timeout_max_s + pause_s
 
     def may_leader_be_applying(self, now_s: float) -> bool:
         """Return whether a large entry, which this follower has yet to apply, can explain the leader's silence."""
@@ -711,12 +721,10 @@ class Engine(SyncObj):  # type: ignore[misc]  # the library has no types
             self._SyncObj__lastSerializedEntry = None  # the library would skip an index that it has already written
 
     def _measure_state(self, index: int) -> None:
-        """Record the size of a checkpoint, and add the time to fork such a state to the election timeouts."""
+        """Record the size of a checkpoint, on which the election timeouts depend."""
         with contextlib.suppress(OSError):  # the previous size is a good enough estimate
             self.state_size = self.checkpoints.directory.path(index).stat().st_size
-        pause_s = FORK_S_PER_GIB * self.state_size / 2**30
-        self.conf.raftMinTimeout = self.timeout_min_s + pause_s
-        self.conf.raftMaxTimeout = self.conf.leaderFallbackTimeout = self.timeout_max_s + pause_s
+        self._set_timeouts()
 
     def accept_checkpoint(self, draft: Path) -> None:
         """Start loading a received checkpoint alongside the current state, if it is newer."""

@@ -449,16 +449,29 @@ def test_follower_waits_while_the_leader_may_be_applying_a_large_entry(node: Nod
 
 @pytest.mark.guarantee("A large state does not cause elections")
 def test_leader_waits_while_its_followers_repeat_a_slow_entry(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    silence_s = 1.5 * ELECTION_TIMEOUT_S[1]
     node.lead()
-    node.engine.allow_for_pause(ELECTION_TIMEOUT_S[1])
-    monkeypatch.setattr(library, "monotonicTime", lambda: time.monotonic() + silence_s)
+    node.engine.allow_for_pause(1.0)
+    late_s = node.engine._SyncObj__lastResponseTime[engine.MasterHandle("b")] + ELECTION_TIMEOUT_S[1] + 2
+    monkeypatch.setattr(library, "monotonicTime", lambda: late_s)
     node.engine.end_allowance(time.monotonic())
     node.engine.tick()
     assert node.engine.is_leader
-    node.engine.end_allowance(time.monotonic() + 10 * silence_s)
+    node.engine.end_allowance(time.monotonic() + engine.PAUSE_MEMORY_S)
     node.engine.tick()
     assert not node.engine.is_leader
+
+
+@pytest.mark.guarantee("A large state does not cause elections")
+def test_follower_is_patient_for_a_while_after_a_slow_entry(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    def patience_s() -> float:
+        node.get("b", append(10, []))
+        return node.engine.election_deadline_s - node.engine.leader_seen_at_s
+
+    monkeypatch.setattr(library.random, "random", lambda: 0.0)
+    filled(node).engine.allow_for_pause(1.0)
+    assert patience_s() > ELECTION_TIMEOUT_S[0] + 2
+    node.engine.end_allowance(time.monotonic() + engine.PAUSE_MEMORY_S)
+    assert patience_s() < ELECTION_TIMEOUT_S[0] + 2
 
 
 def test_second_checkpoint_does_not_disturb_an_installation(node: Node) -> None:
