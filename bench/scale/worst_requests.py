@@ -73,6 +73,8 @@ class Run:
             reply = core.change(lambda call: kind(call, *arguments, **keywords), m.Message)
         else:
             reply = core.ask(kind(*arguments, **keywords), m.Message)
+        if isinstance(reply, m.ErrorReply):
+            raise reply.error()
         return getattr(reply, "status", reply)
 
     def term(self) -> int:

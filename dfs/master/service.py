@@ -10,6 +10,7 @@ from dfs.master.files.ctime_replies import serve_with_ctimes
 from dfs.master.finishing import finished_by
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
+from dfs.master.state.operations.declarations import COMMANDS
 from dfs.master.state.queries.unfinished import naming_unfinished
 from dfs.net import messages as m
 from dfs.net.aio.server import AioServer, DirectFuture, FastPath, RequestContext
@@ -63,13 +64,15 @@ class MasterService:
         """Return an awaitable for the reply to a request. A failure is an `ErrorReply` or a raised `DfsError`."""
         if self._conversion.holds_back(message):
             return self._conversion.serve_afterwards(message, context, self.handle)
-        if type(message) is m.ForwardedMutation:
-            try:
+        try:
+            if type(message) is m.ForwardedMutation:
                 message, context = self._access_control.unwrap(message, context, self._key)
-            except DfsError as error:
-                refused = DirectFuture()
-                refused.fail(error)
-                return refused
+            if (declared := COMMANDS.get(type(message))) is not None and not isinstance(declared.batch, str):
+                message = declared.batch.screened(self._state.parts, message)
+        except DfsError as error:
+            refused = DirectFuture()
+            refused.fail(error)
+            return refused
         if isinstance(message, m.Mutation) and message.call.wants_versions:
             return serve_with_ctimes(self._state, message, context, self._admit)
         return self._admit(message, context)

@@ -1,6 +1,7 @@
 """Bounds the list of a request. A batch ends where its budget is spent, and an atomic request may be refused.
 
-Resolving paths is work too, and can make them longer, so a request is fitted both before and after that.
+Resolving paths is work too, and can make them longer, so a request is fitted both before and after that. The
+leader screens it first, because a frame can hold a million attributes, which it would otherwise check and log.
 """
 
 from collections.abc import Sequence
@@ -45,6 +46,8 @@ class Atomic(NamedTuple):
             )
         return found
 
+    screened = fitting
+
 
 class Batch(NamedTuple):
     """Declares that `field` holds up to `count_max` entries with a `path`, which each succeed or fail alone."""
@@ -60,6 +63,15 @@ class Batch(NamedTuple):
         if len(entries) > self.count_max:
             raise LimitExceeded(f"request has {len(entries)} {self.field}, the limit is {self.count_max}")
         return replace(found, **{self.field: entries[: _fitting_count(parts, entries)]})
+
+    def screened[CommandT: m.Message](self, parts: StateParts, sent: CommandT) -> CommandT:
+        """Return a request without the attributes of those entries that `fitting` is certain to leave out."""
+        entries, work = getattr(sent, self.field), 0
+        for count, entry in enumerate(entries[: self.count_max] if parts.level >= LEVEL_WORK_BUDGET else (), 1):
+            if (work := work + budget.XATTR_WORK * _xattr_count(entry)) >= budget.WORK_MAX:
+                rest = [replace(it, attributes=None) for it in entries[count:]]
+                return replace(sent, **{self.field: (*entries[:count], *rest)})
+        return sent
 
     def completed(self, sent: m.Message, applied: m.Message, reply: m.Message) -> m.Message:
         """Return the reply with a failure for each entry that was left out."""

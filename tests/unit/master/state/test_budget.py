@@ -5,7 +5,7 @@ import pytest
 from dfs.client.calls.batches import in_batches, outcomes_of
 from dfs.errors import Overloaded
 from dfs.master.state.handlers import atomic_commits
-from dfs.master.state.operations.batches import ATOMIC_SIZE_MAX
+from dfs.master.state.operations.batches import ATOMIC_SIZE_MAX, Batch
 from dfs.master.state.tree import budget
 from dfs.net import messages as m
 from dfs.net.parts import NewAttributes, PackedFile
@@ -38,6 +38,16 @@ def test_commit_reports_what_it_left_from_the_new_level_on(level, left):
     master = Master(level, reloads=True)
     assert unfinished(commit(master, PATHS)) == left
     assert master.stat("/b").file_count == len(PATHS) - len(left)
+
+
+@pytest.mark.parametrize("level", [LEVEL, LEVEL_PREVIOUS])
+def test_leader_drops_only_the_attributes_of_files_that_are_left(level):
+    master, attributes = Master(level), NewAttributes(xattrs=tuple((f"user.{n:x}", b"") for n in range(2000)))
+    files = tuple(PackedFile(f"/{number}", (), attributes=attributes) for number in range(30))
+    screened = Batch("files").screened(master.state.parts, m.CommitMany(None, (), files, 1)).files
+    stripped = [number for number, file in enumerate(screened) if file.attributes is None]
+    assert stripped == unfinished(master.do(m.CommitMany, (), screened, 1))
+    assert bool(stripped) == (level == LEVEL)
 
 
 @pytest.mark.usefixtures("small_budget")
