@@ -284,7 +284,7 @@ class Master:
             DelegationPolicy(state, leadership, self.recalls, self.locator).component(),
             self.delegates.component(),
             self.lock_queues.component(),
-            SweepDriver(state, leadership).component(),
+            SweepDriver(state, leadership, self.pacer).component(),
             RecentRelocations().component(),
             reports.component(),
             self.compactor.component(),

@@ -30,11 +30,11 @@ class Pacer:
         """Enclose one step, and yield how many entries it may visit: `limit`, or fewer while clients are active."""
         async with self._lock:
             began_s = time.process_time()
-            yield min(limit, BUSY_STEP_MAX) if self._has_active_clients() else limit
-            has_pause = self._has_active_clients()
+            yield min(limit, BUSY_STEP_MAX) if self.has_active_clients() else limit
+            has_pause = self.has_active_clients()
             await asyncio.sleep(PAUSE_FACTOR * (time.process_time() - began_s) if has_pause else 0)
 
-    def _has_active_clients(self) -> bool:
+    def has_active_clients(self) -> bool:
         """Heartbeats and status queries do not count, nor do the requests that wait for the paced work."""
         since_s = time.monotonic() - ACTIVE_S
         return any(at_s > since_s and name in self._requests for name, at_s in self._meter.served_s.items())

@@ -20,6 +20,7 @@ from dfs.runtime.log import get_logger
 
 STEP_MAX: Final = 200  # names and versions examined at a time; the paths of all fit in one command
 STEPS_MAX: Final = 25  # per run, which then takes a few percent of the leader's time
+ROOTS_MAX: Final = 500  # directories whose settings one run reads
 REST_FACTOR: Final = 10  # after its scan, a directory is skipped for this many runs per run that the scan took
 
 log = get_logger(__name__)
@@ -33,6 +34,7 @@ class VersionExpiryTask:
 
     def __init__(self, state: MasterState, leadership: Leadership, pacer: Pacer) -> None:
         self._state, self._leadership, self._pacer = state, leadership, pacer
+        self._due: list[str] = []  # the directories that may need a scan
         self._scans: deque[ExpiryScan] = deque()
         self._rests: Counter[str] = Counter()  # by directory: the runs to skip after its scan
         self._expired: Counter[str] = Counter()  # by directory: the versions that are not logged yet
@@ -42,9 +44,10 @@ class VersionExpiryTask:
 
     async def run_once(self) -> None:
         scanned = {scan.root for scan in self._scans}
-        due = self._state.parts.versioned.keys() - scanned - self._rests.keys()
+        self._due = self._due or sorted(self._state.parts.versioned.keys() - scanned - self._rests.keys())
+        due, self._due = self._due[:ROOTS_MAX], self._due[ROOTS_MAX:]
         self._rests -= Counter(self._rests.keys() - scanned)
-        self._scans += [ExpiryScan(root) for root in sorted(due) if self._expires(root)]
+        self._scans += [ExpiryScan(root) for root in due if self._expires(root)]
         self._rests.update({scan.root: REST_FACTOR for scan in self._scans if self._is_settled(scan.root)})
         left = STEPS_MAX * STEP_MAX
         while left > 0 and any(self._is_settled(scan.root) for scan in self._scans):

@@ -4,6 +4,7 @@ import asyncio
 from typing import Final
 
 from dfs.master.component import Component
+from dfs.master.files.pacing import Pacer
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.commands import ContinueSweep, SweepAhead
@@ -11,6 +12,7 @@ from dfs.master.state.versions import sweeps
 from dfs.master.tasks import run_and_log_errors
 
 AHEAD_STEPS_MAX: Final = 4  # for waiting requests, between two turns; the limit keeps them from starving the sweep
+BUSY_STEP_MAX: Final = 50  # entries per turn while clients are active, whose requests wait for a step or two
 
 
 class SweepDriver:
@@ -22,8 +24,8 @@ class SweepDriver:
     name = "version_sweeps"
     interval_s = 1.0
 
-    def __init__(self, state: MasterState, leadership: Leadership) -> None:
-        self._state, self._leadership = state, leadership
+    def __init__(self, state: MasterState, leadership: Leadership, pacer: Pacer) -> None:
+        self._state, self._leadership, self._pacer = state, leadership, pacer
         self._turn = 0
         self._running: asyncio.Task[None] | None = None
 
@@ -37,7 +39,8 @@ class SweepDriver:
     async def run_once(self) -> None:
         while self._state.parts.sweeps:
             self._turn += 1
-            await self._leadership.propose_or_raise(ContinueSweep(self._turn, sweeps.STEP_MAX))
+            limit = BUSY_STEP_MAX if self._pacer.has_active_clients() else sweeps.STEP_MAX
+            await self._leadership.propose_or_raise(ContinueSweep(self._turn, limit))
             for _ in range(AHEAD_STEPS_MAX):
                 parts = self._state.parts
                 if (wanted := parts.sweeps.take_wanted()) is None:
