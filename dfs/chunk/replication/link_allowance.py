@@ -4,6 +4,7 @@ The allowance is a token bucket. Checks are charged after they have run, because
 """
 
 import math
+from collections.abc import Mapping
 from typing import Final
 
 from dfs.chunk.link_meter import SAMPLE_S
@@ -17,9 +18,10 @@ SAVED_SIZE_MAX: Final = 56 * MIB
 # Some of that share enters the bucket gradually, so that it keeps coming while a bad link stops the writes.
 HELD_SIZE_MAX: Final = 8 * MIB
 HELD_LIFE_S: Final = 60.0
-# What must be left for a check to begin. Frequent checks thus leave enough to confirm a new fault.
-RESERVES: Final = {LinkUrgency.ROUTINE: 6 * MIB, LinkUrgency.DOUBTED: 3 * MIB, LinkUrgency.CHANGING: 0}
-AFFORDABLE_SHARE: Final = 1 / 4  # of the bucket, for one sample
+RESERVE_SIZE: Final = 3 * MIB  # that only the checks of a changing link may use, to confirm a new fault
+ROUTINE_SIZE_MIN: Final = 7 * MIB  # with what is held; without writes, routine checks thus leave enough for a doubt
+# Of the bucket, for one sample.
+AFFORDABLE_SHARES: Final = {LinkUrgency.ROUTINE: 1 / 16, LinkUrgency.DOUBTED: 1 / 4, LinkUrgency.CHANGING: 1 / 4}
 AFFORDABLE_SIZE_MIN: Final = MIB  # enough to measure a link that has fallen back to 100 Mbit/s
 SAMPLE_SIZE_MIN: Final = 128 * KIB  # a traffic shaper lets smaller bursts pass at any speed
 MARGIN: Final = 1.25  # of a sample over the least that measures a link's last speed
@@ -41,20 +43,29 @@ class LinkAllowance:
         self._left_size = min(SAVED_SIZE_MAX, self._left_size + hourly_size + earned_size - self._held_size)
         self._received_size, self._refilled_s = received_size, now_s
 
-    def checked_s(self, address: str) -> float:
-        """Return when a link was last checked. If the allowance does not suffice for all links, the oldest is next."""
+    def choose(self, orders: Mapping[str, LinkUrgency], usual_speed: int) -> tuple[str, int] | None:
+        """Return the address to check next with the size limit of its sample, if any check is affordable.
+
+        The links take turns, so that one that is always in doubt cannot starve the others.
+        """
+        sizes = ((it, self._sample_size(it, orders[it], usual_speed)) for it in sorted(orders, key=self._checked_s))
+        return next(((address, size) for address, size in sizes if size), None)
+
+    def _checked_s(self, address: str) -> float:
         return self._results[address][0] if address in self._results else -math.inf
 
-    def sample_size(self, address: str, urgency: LinkUrgency, usual_speed: int) -> int:
+    def _sample_size(self, address: str, urgency: LinkUrgency, usual_speed: int) -> int:
         """Return the most bytes that a check may send to measure a speed, or 0 if it must wait.
 
         A link that has half of `usual_speed` is good, so there is no need to know more. That speed is 0 if unknown.
         """
-        if self._left_size <= RESERVES[urgency]:
+        if self._left_size <= (0 if urgency is LinkUrgency.CHANGING else RESERVE_SIZE):
             return 0
-        affordable = max(AFFORDABLE_SIZE_MIN, AFFORDABLE_SHARE * self._left_size)
+        if urgency is LinkUrgency.ROUTINE and self._left_size + self._held_size <= ROUTINE_SIZE_MIN:
+            return 0
+        affordable = max(AFFORDABLE_SIZE_MIN, AFFORDABLE_SHARES[urgency] * self._left_size)
         needed = max(SAMPLE_SIZE_MIN, SAMPLE_S * usual_speed / 2) if usual_speed else affordable
-        if self._refilled_s - self.checked_s(address) < RESULT_AGE_MAX_S:
+        if self._refilled_s - self._checked_s(address) < RESULT_AGE_MAX_S:
             _, last = self._results[address]
             if not last.is_presumed and affordable < MARGIN * SAMPLE_S * last.speed < needed:
                 return 0  # the link was slow, and a check of this size would clear it without evidence

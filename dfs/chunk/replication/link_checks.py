@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from dfs.chunk.link_meter import SAMPLE_S, SAMPLE_SIZE, is_sample, speed_of
+from dfs.chunk.link_meter import SAMPLE_SIZE, is_sample, speed_of
 from dfs.chunk.replication.chain import PeerConnections
 from dfs.chunk.replication.link_allowance import LinkAllowance
 from dfs.errors import ConnectionFailed, DeadlineExceeded, DfsError
@@ -57,25 +57,23 @@ class LinkChecks:
         """Run checks until `stop` is set. The caller that sets `stop` must also call `wake`."""
         while True:
             with self._changed:
-                self._changed.wait_for(lambda: self._waiting or stop.is_set())
-                if stop.is_set():
-                    return
-                address = min(self._waiting, key=self._allowance.checked_s)
+                chosen = self._changed.wait_for(lambda: stop.is_set() or self._choose())
+            if not isinstance(chosen, tuple):
+                return
             try:
-                self.check(address, self._waiting[address])
+                self.check(*chosen)
             except Exception:
                 log.exception("link_check_failed")
             with self._changed:
-                del self._waiting[address]
+                del self._waiting[chosen[0]]
 
-    def check(self, address: str, urgency: m.LinkUrgency) -> None:
-        """Check the link to a server, and record the result. A server that refuses the check has been reached.
-
-        A check that the allowance does not cover is dropped; the leader orders it again.
-        """
+    def _choose(self) -> tuple[str, int] | None:
+        """An order that the allowance does not cover is considered again with the next one."""
         self._allowance.refill(self._received_size(), time.monotonic())
-        if not (size_max := self._allowance.sample_size(address, urgency, self._usual_speed)):
-            return
+        return self._allowance.choose(self._waiting, self._usual_speed)
+
+    def check(self, address: str, size_max: int) -> None:
+        """Check the link to a server, and record the result. A server that refuses the check has been reached."""
         packets, speed, is_presumed = Sent(), 0, False
         try:
             with self._peers.take(address, Deadline.after(STEP_TIMEOUT_S)) as channel:
@@ -83,7 +81,9 @@ class LinkChecks:
                     return  # this system has no counters
                 self._peers.meter.interface = interface_of(channel.fileno())
                 packets = self._send_packets(channel)
-                speed, is_presumed = checked_speed(self._send_sample(channel, size_max), self._usual_speed)
+                began_s = time.monotonic()
+                sent = self._send_sample(channel, size_max)
+                speed, is_presumed = checked_speed(sent, time.monotonic() - began_s, self._usual_speed)
         except (ConnectionFailed, DeadlineExceeded) as error:
             log.debug("link_check_unanswered", address=address, reason=error.message)
         except DfsError:
@@ -120,8 +120,11 @@ class LinkChecks:
         channel.receive(deadline)
 
 
-def checked_speed(sent: Sent, usual_speed: int) -> tuple[int, bool]:
-    """Return the speed to report for a check, and whether it is only presumed."""
+def checked_speed(sent: Sent, elapsed_s: float, usual_speed: int) -> tuple[int, bool]:
+    """Return the speed to report for a check, and whether it is only presumed.
+
+    The elapsed time gives a lower bound, by which the usual speed rises if it was underestimated.
+    """
     if is_sample(sent):
         return speed_of(sent), False
-    return max(usual_speed, round(sent.size / max(SAMPLE_S, sent.network_s))), True
+    return max(usual_speed, speed_of(sent._replace(network_s=elapsed_s))), True

@@ -26,22 +26,19 @@ class Network:
         self.write_rate, self.transfer_speed = write_rate, lambda _: 0  # of the real transfers between two machines
         self.links, self.verdict, self.now_s, self.written_size = Links(1.0), Verdict(), 0, 0
         self.allowances = {name: LinkAllowance(0) for name in names}
-        self.sent_size = 0
+        self.sent_size, self._orders = 0, {name: {} for name in names}
         self._running: list[tuple[int, str, str, LinkSample]] = []
 
     def speed(self, ends: str) -> int:
         return min(map(self.speeds.get, ends))
 
-    def _check(self, ends: str, urgency: int) -> None:
+    def _check(self, ends: str, size_max: int) -> None:
         allowance, usual_speed = self.allowances[ends[0]], round(self.verdict.usual_speed)
-        allowance.refill(self.written_size, self.now_s)
-        if not (size_max := allowance.sample_size(ends[1], urgency, usual_speed)):
-            return
         size = MESSAGE_SIZE_MIN
         while size < SAMPLE_S * self.speed(ends):
             size = 2 * size + MESSAGE_SIZE_MIN
         size = min(size, size_max)
-        speed, is_presumed = checked_speed(Sent(size, size / self.speed(ends)), usual_speed)
+        speed, is_presumed = checked_speed(Sent(size, elapsed_s := size / self.speed(ends)), elapsed_s, usual_speed)
         sample = LinkSample(ends[1], speed, 100, max(map(self.losses.get, ends)), True, is_presumed)
         self._running.append((self.now_s + 2, *ends, sample))
         allowance.record(sample)
@@ -62,9 +59,13 @@ class Network:
         self.links.expire(self.now_s)
         servers = [Vitals(Location(it.encode(), it, it), 10, 0, 0) for it in self.speeds]
         self.verdict = judge(servers, self.links, self.now_s, self.verdict, Leaders())
-        due = {"".join(key): it for key, it in self.links.due_checks([*self.speeds], self.now_s).items()}
-        for ends in sorted(due, key=lambda it: self.allowances[it[0]].checked_s(it[1])):
-            self._check(ends, due[ends])
+        for (one, other), urgency in self.links.due_checks([*self.speeds], self.now_s).items():
+            self._orders[one][other] = urgency
+        for one, allowance in self.allowances.items():
+            allowance.refill(self.written_size, self.now_s)
+            while chosen := allowance.choose(self._orders[one], round(self.verdict.usual_speed)):
+                del self._orders[one][chosen[0]]
+                self._check(one + chosen[0], chosen[1])
 
     def suspects_over(self, seconds: int) -> list[str]:
         """Let the time pass, and return each state that the verdict was in."""
@@ -170,3 +171,15 @@ def test_check_that_reaches_its_size_limit_does_not_count_against_a_link() -> No
     network = Network(10_000, 0)
     network.transfer_speed = lambda ends: {"ab": network.speed(ends), "bc": MBIT, "ca": MBIT}[ends]
     assert network.suspects_over(300) == [""]
+
+
+def test_routine_checks_find_a_fault_that_stops_all_transfers_soon_after_another() -> None:
+    network = Network(100, 2 * MIB)
+    network.suspects_over(30)
+    for _ in range(4):
+        lossy(network)
+        assert network.suspects_over(30)[-1] == "b"
+        network.suspects_over(30)
+        network.losses["b"] = 0
+        assert any(network.suspects_over(1) == [""] for _ in range(300))
+        network.suspects_over(10)

@@ -1,6 +1,7 @@
 """A chunk server measures its links to other servers by the kernel's counters."""
 
 import contextlib
+from itertools import islice
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -11,7 +12,7 @@ from dfs.chunk.link_meter import SAMPLE_S, SAMPLE_SIZE, LinkMeter
 from dfs.chunk.replication.chain import PeerConnections
 from dfs.chunk.replication.link_checks import LinkChecks
 from dfs.config import MIB
-from dfs.net.messages import LinkUrgency
+from dfs.net.messages import HeartbeatReply, LinkUrgency
 from dfs.net.parts import LinkSample
 from dfs.system import network_counters
 from dfs.system.network_counters import Sent
@@ -22,34 +23,31 @@ def test_check_measures_a_running_server_and_fails_for_a_stopped_one(tmp_path: P
     with contextlib.closing(PeerConnections(KEY)) as peers:
         server = LoopbackChunkServer(tmp_path / "a")
         try:
-            LinkChecks(peers, int).check(server.address, LinkUrgency.ROUTINE)
+            LinkChecks(peers, int).check(server.address, MIB)
         finally:
             server.close()
         assert peers.meter.interface == "lo"
         (sample,) = peers.meter.take()
         assert (sample.is_check, sample.speed > 0, sample.segment_count > 0) == (True, True, True)
-        LinkChecks(peers, int).check(server.address, LinkUrgency.ROUTINE)
+        LinkChecks(peers, int).check(server.address, MIB)
         assert peers.meter.take()[-1] == LinkSample(server.address, 0, is_check=True)
 
 
-def test_checks_stop_at_the_reserve_of_their_urgency_until_the_server_receives_chunks(tmp_path: Path) -> None:
+def test_orders_wait_at_the_reserve_of_their_urgency_until_the_server_receives_chunks(tmp_path: Path) -> None:
     received_sizes = [0]
     with (
         contextlib.closing(PeerConnections(KEY)) as peers,
         contextlib.closing(LoopbackChunkServer(tmp_path / "a")) as server,
     ):
         checks = LinkChecks(peers, lambda: received_sizes[-1])
-
-        def count_until_refused(urgency: LinkUrgency) -> int:
-            for count in range(20):
-                checks.check(server.address, urgency)
-                if not peers.meter.take():
-                    return count
-            pytest.fail("the allowance never ran out")
-
-        assert all(map(count_until_refused, LinkUrgency))
+        for urgency in LinkUrgency:
+            orders = {"link_checks": (server.address,), "link_urgencies": ((server.address, urgency),)}
+            checks.order(HeartbeatReply(must_register=False, must_report=False, **orders))
+            for chosen in islice(iter(checks._choose, None), 20):
+                checks.check(*chosen)
+            assert 0 < len(peers.meter.take()) < 20
         received_sizes.append(300 * MIB)
-        assert count_until_refused(LinkUrgency.ROUTINE)
+        assert checks._choose()
 
 
 def test_transfers_become_a_sample_once_they_outlast_the_clock_tick_and_slow_start() -> None:
