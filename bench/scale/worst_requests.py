@@ -1,8 +1,8 @@
 """Send the most expensive requests that the limits allow to three masters in a loop, and count the elections.
 
 Run `python -m bench scale worst_requests`. tests/unit/master/test_request_bounds.py counts the work of the same
-requests in the same states. Building the states takes a few minutes, and is not part of `--seconds`. After each
-command, a snapshot restore undoes its changes.
+requests in the same states. After building the states and sending each request once, which takes about a quarter
+of an hour, it repeats the worst for `--seconds`. After each command, a snapshot restore undoes its changes.
 
 A second process pings the leader continuously. The pause of a request is the latency of the slowest ping during it. The
 program fails if there was an election, or if a request was refused for any reason but a limit. The masters have
@@ -16,7 +16,6 @@ import time
 from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import suppress
-from itertools import cycle
 from multiprocessing.connection import Connection
 from typing import Any, Final
 
@@ -36,6 +35,7 @@ from tests.support.in_process.largest_requests import CASES, Case
 TIMEOUT_S: Final = 600.0
 PING_INTERVAL_S: Final = 0.002
 SHOWN_MAX: Final = 25
+REPEATED_COUNT: Final = 10
 WORST: Final = {
     *("DeleteMany", "DeleteVersions", "CommitMany", "CommitMany of new names", "CommitTogether", "CommitFile"),
     *("ComposeFile", "Concat", "Copy of a tree", "SetReplication of a tree", "Delete of a tree for good"),
@@ -113,16 +113,18 @@ def loop(run: Run, dimensions: Sequence[str], seconds: float) -> int:
     run.do(m.CreateSnapshot, ROOT, SNAPSHOT)
     requests = [(name, site, case) for case in CASES if str(case) in WORST for name, site in sites.items()]
     assert len(requests) == len(WORST) * len(sites), "a request in WORST has no case"
-    end_s, count = time.monotonic() + seconds, 0
-    for request in cycle(requests):
+    for request in requests:
+        print(f"sending {request[2]}: {request[0]} ...", file=sys.stderr, flush=True)
         run.send(*request)
+    worst = sorted(requests, key=lambda it: run.pauses_s[f"{it[2]}: {it[0]}"])[-REPEATED_COUNT:]
+    end_s, count = time.monotonic() + seconds, 0
+    while time.monotonic() < end_s:
+        run.send(*worst[count % len(worst)])
         count += 1
-        if time.monotonic() >= end_s:
-            break
     for name in sorted(run.pauses_s, key=run.pauses_s.__getitem__, reverse=True)[:SHOWN_MAX]:
         print(f"{run.pauses_s[name]:7.3f} s  {name}")
     elections = run.term() - first_term
-    print(f"{count} requests in {count / len(requests):.1f} rounds, {elections} elections")
+    print(f"{len(requests)} requests, {count} repetitions, {elections} elections")
     return elections
 
 
