@@ -5,7 +5,7 @@ The allowance is a token bucket. Checks are charged after they have run, because
 
 import math
 from collections.abc import Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
 from dfs.chunk.link_meter import SAMPLE_S
 from dfs.config import KIB, MIB
@@ -25,14 +25,22 @@ AFFORDABLE_SHARES: Final = {LinkUrgency.ROUTINE: 1 / 16, LinkUrgency.DOUBTED: 1 
 AFFORDABLE_SIZE_MIN: Final = MIB  # enough to measure a link that has fallen back to 100 Mbit/s
 SAMPLE_SIZE_MIN: Final = 128 * KIB  # a traffic shaper lets smaller bursts pass at any speed
 MARGIN: Final = 1.25  # of a sample over the least that measures a link's last speed
-RESULT_AGE_MAX_S: Final = 900.0  # after which a slow link is checked with what the server can afford
+# After these times, a link is checked with what the server can afford, whatever its last result was.
+PRESUMED_AGE_MAX_S: Final = 60.0
+MEASURED_AGE_MAX_S: Final = 900.0
+
+
+class _Result(NamedTuple):
+    at_s: float
+    sample: LinkSample
+    size_max: int
 
 
 class LinkAllowance:
     def __init__(self, now_s: float) -> None:
         self._left_size, self._received_size, self._refilled_s = float(HOURLY_SIZE), 0, now_s
         self._held_size = 0.0
-        self._results: dict[str, tuple[float, LinkSample]] = {}  # the last check of each address, with its time
+        self._results: dict[str, _Result] = {}  # the last check of each address
 
     def refill(self, received_size: int, now_s: float) -> None:
         """Add the gain since the last call. `received_size` is the running total of the server's received chunks."""
@@ -52,7 +60,7 @@ class LinkAllowance:
         return next(((address, size) for address, size in sizes if size), None)
 
     def _checked_s(self, address: str) -> float:
-        return self._results[address][0] if address in self._results else -math.inf
+        return self._results[address].at_s if address in self._results else -math.inf
 
     def _sample_size(self, address: str, urgency: LinkUrgency, usual_speed: int) -> int:
         """Return the most bytes that a check may send to measure a speed, or 0 if it must wait.
@@ -65,14 +73,25 @@ class LinkAllowance:
             return 0
         affordable = max(AFFORDABLE_SIZE_MIN, AFFORDABLE_SHARES[urgency] * self._left_size)
         needed = max(SAMPLE_SIZE_MIN, SAMPLE_S * usual_speed / 2) if usual_speed else affordable
-        if self._refilled_s - self._checked_s(address) < RESULT_AGE_MAX_S:
-            _, last = self._results[address]
-            if not last.is_presumed and affordable < MARGIN * SAMPLE_S * last.speed < needed:
-                return 0  # the link was slow, and a check of this size would clear it without evidence
+        useful = min(needed, self._useful_size(address, urgency))
+        if urgency is LinkUrgency.CHANGING:  # it never waits, because the link may be dead
+            affordable = max(affordable, min(useful, self._left_size))
+        elif affordable < useful:
+            return 0
         return int(min(affordable, needed))
+
+    def _useful_size(self, address: str, urgency: LinkUrgency) -> float:
+        """Return the size below which a sample would add nothing to the last one, so that it is better to save."""
+        if (last := self._results.get(address)) is None:
+            return 0
+        age_s = self._refilled_s - last.at_s
+        if last.sample.is_presumed:  # if the doubt remains, the sample may have been too small to show a slow link
+            return 2 * last.size_max if urgency is LinkUrgency.DOUBTED and age_s < PRESUMED_AGE_MAX_S else 0
+        is_recent = urgency is not LinkUrgency.ROUTINE and age_s < MEASURED_AGE_MAX_S
+        return MARGIN * SAMPLE_S * last.sample.speed if is_recent else 0
 
     def spend(self, size: int) -> None:
         self._left_size -= size
 
-    def record(self, sample: LinkSample) -> None:
-        self._results[sample.address] = self._refilled_s, sample
+    def record(self, sample: LinkSample, size_max: int) -> None:
+        self._results[sample.address] = _Result(self._refilled_s, sample, size_max)

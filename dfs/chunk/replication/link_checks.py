@@ -42,11 +42,12 @@ class LinkChecks:
         self._changed = Condition()
         self._waiting: dict[str, m.LinkUrgency] = {}  # by address, including the one that is being checked
         self._usual_speed = 0
+        self._may_presume = True  # a leader of release 0.7 sends no urgencies, and takes each speed as measured
 
     def order(self, reply: m.HeartbeatReply) -> None:
         with self._changed:
             self._waiting |= dict.fromkeys(reply.link_checks, m.LinkUrgency.ROUTINE) | dict(reply.link_urgencies)
-            self._usual_speed = reply.link_speed
+            self._usual_speed, self._may_presume = reply.link_speed, bool(reply.link_urgencies)
             self._changed.notify()
 
     def wake(self) -> None:
@@ -90,8 +91,9 @@ class LinkChecks:
             return
         counts = packets.segment_count, packets.resent_count
         sample = LinkSample(address, speed, *counts, is_check=True, is_presumed=is_presumed)
-        self._allowance.record(sample)
-        self._peers.meter.record(sample)
+        self._allowance.record(sample, size_max)
+        if self._may_presume or not is_presumed:
+            self._peers.meter.record(sample)
 
     def _send_packets(self, channel: Channel) -> Sent:
         before, until = tcp_sent(channel.fileno()), Deadline.after(PACKETS_TIME_S)

@@ -148,8 +148,10 @@ class Links:
         ends = {machine for key in doubted for machine in key}
         changing = {key for key in doubted if _is_changing(self._directions[key], usual)}
         changing_ends = {machine for key in changing for machine in key}
+        checked = {key for key, it in self._directions.items() if it.checks and working.issuperset(key)}
+        witnesses = {key for key in checked if not changing_ends.isdisjoint(key)}  # their checks may be outdated
         due = {}
-        for key in sorted({*_ring(machines), *doubted}):
+        for key in sorted({*_ring(machines), *doubted, *witnesses}):
             direction = self._directions[key]
             if ends.isdisjoint(key):
                 is_due = now_s - direction.active_s >= ROUTINE_CHECK_S
@@ -157,11 +159,15 @@ class Links:
                 is_due = now_s - direction.ordered_s >= (
                     KNOWN_CHECK_S if _is_known(direction, usual) else DOUBT_CHECK_S
                 )
-            if is_due:
-                direction.ordered_s = now_s
-                is_doubted = key in doubted or not changing_ends.isdisjoint(key)
-                urgency = LinkUrgency.DOUBTED if is_doubted else LinkUrgency.ROUTINE
-                due[key] = LinkUrgency.CHANGING if key in changing else urgency
+            if not is_due:
+                continue
+            direction.ordered_s = now_s
+            if key in changing:
+                due[key] = LinkUrgency.CHANGING
+            elif key in doubted or not changing_ends.isdisjoint(key):
+                due[key] = LinkUrgency.DOUBTED
+            else:
+                due[key] = LinkUrgency.ROUTINE
         return due
 
 

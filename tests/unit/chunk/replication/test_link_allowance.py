@@ -10,6 +10,7 @@ from dfs.chunk.replication.link_checks import MESSAGE_SIZE_MIN, PACKET_COUNT, PA
 from dfs.config import MIB
 from dfs.master.servers.links import Links
 from dfs.master.servers.suspects import Leaders, Verdict, Vitals, judge
+from dfs.net.messages import LinkUrgency
 from dfs.net.parts import LinkSample
 from dfs.rules.protection import Location
 from dfs.system.network_counters import Sent
@@ -41,7 +42,7 @@ class Network:
         speed, is_presumed = checked_speed(Sent(size, elapsed_s := size / self.speed(ends)), elapsed_s, usual_speed)
         sample = LinkSample(ends[1], speed, 100, max(map(self.losses.get, ends)), True, is_presumed)
         self._running.append((self.now_s + 2, *ends, sample))
-        allowance.record(sample)
+        allowance.record(sample, size_max)
         wire_size = round(1.1 * size + 1.5 * PACKET_COUNT * PACKET_SIZE)
         allowance.spend(wire_size)
         self.sent_size += wire_size
@@ -183,3 +184,29 @@ def test_routine_checks_find_a_fault_that_stops_all_transfers_soon_after_another
         network.losses["b"] = 0
         assert any(network.suspects_over(1) == [""] for _ in range(300))
         network.suspects_over(10)
+
+
+@pytest.mark.parametrize("write_rate", [20 * MIB, 100 * MIB])
+def test_servers_save_up_to_measure_a_fast_link_that_stays_in_doubt(write_rate: int) -> None:
+    network = Network(10_000, write_rate)
+    throttled_client(network)
+    network.suspects_over(60)
+    slow(network)
+    network.transfer_speed = network.speed
+    assert network.suspects_over(180) == ["", "b"]
+
+
+def test_old_checks_of_a_link_outside_the_ring_do_not_hide_a_slow_machine() -> None:
+    network = Network(100, 20 * MIB, "abcdef")
+    for _ in range(3):
+        network.links.record("b", "e", LinkSample("", 100 * MBIT, is_check=True), 0)
+    network.suspects_over(30)
+    slow(network)
+    assert network.suspects_over(60) == ["", "b"]
+
+
+def test_check_of_a_failed_link_does_not_wait_for_a_large_sample() -> None:
+    allowance = LinkAllowance(0)
+    allowance.record(LinkSample("b", 1000 * MBIT, is_check=True), 10 * MIB)
+    assert not allowance.choose({"b": LinkUrgency.DOUBTED}, 5000 * MBIT)
+    assert allowance.choose({"b": LinkUrgency.CHANGING}, 5000 * MBIT)
