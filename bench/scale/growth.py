@@ -39,8 +39,10 @@ from dfs.cli.context import Cli
 from dfs.cli.group import cli
 from dfs.cli.registry import COMMANDS, HIDDEN
 from dfs.client import DfsClient
+from dfs.client.namespace import core_of
 from dfs.errors import DfsError
 from dfs.fsspec import DfsFileSystem
+from dfs.net import messages as m
 from dfs.testing.cluster import WAIT_S, ClusterUnderTest, wait_until
 from tests.support.frontends.web import Visitor, running_dashboard
 
@@ -300,12 +302,17 @@ class Site:
                 (front / path).stat()
         at = Place(self.cluster, self.client, front, self._names[job.shape], f"/{tree}", folder / tree, new, out)
         run_commands(job.prepare, at)
-        self.client.stat("/")
+        self._await_sweeps()
         gc.collect()
         before = cpu_s(os.getpid(), servers), own_cpu_s(nodes["m1"])
         run_commands(job.run, at) if isinstance(job.run, str) else job.run(at)
+        self._await_sweeps()
         after = cpu_s(os.getpid(), servers), own_cpu_s(nodes["m1"])
         return after[0] - before[0], after[1] - before[1]
+
+    def _await_sweeps(self) -> None:
+        """Wait until the leader has recorded the versions of changed directories, so that the right job pays for it."""
+        core_of(self.client).ask(m.ListSnapshots("/"), m.ListSnapshotsReply)
 
 
 def compare(job: Job, sites: list[Site], fronts: list[Any]) -> bool:

@@ -1,8 +1,8 @@
 """Send the most expensive requests that the limits allow to three masters in a loop, and count the elections.
 
 Run `python -m bench scale worst_requests`. tests/unit/master/test_request_bounds.py counts the work of the same
-requests in the same states. After building the states and sending each request once, which takes about a quarter
-of an hour, it repeats the worst for `--seconds`. After each command, a snapshot restore undoes its changes.
+requests in the same states. Building the states takes a few minutes, and is not part of `--seconds`. The loop
+sends each request at least once. After each command, a snapshot restore undoes its changes.
 
 A second process pings the leader continuously. The pause of a request is the latency of the slowest ping during it. The
 program fails if there was an election, or if a request was refused for any reason but a limit. The masters have
@@ -29,19 +29,21 @@ from dfs.errors import DirectoryNotEmpty, LimitExceeded, NotFound
 from dfs.net import messages as m
 from dfs.net.parts import MasterStatus
 from dfs.testing.cluster import ClusterUnderTest
-from tests.support.in_process.extreme_states import DIMENSIONS, ROOT, SNAPSHOT, Site, build_site
+from tests.support.in_process.extreme_states import ROOT, SNAPSHOT, Site, build_site
 from tests.support.in_process.largest_requests import CASES, Case
 
 TIMEOUT_S: Final = 600.0
 PING_INTERVAL_S: Final = 0.002
 SHOWN_MAX: Final = 25
-REPEATED_COUNT: Final = 10
+# By dimension, the requests with the most counted work or the longest measured pauses.
 WORST: Final = {
-    *("DeleteMany", "DeleteVersions", "CommitMany", "CommitMany of new names", "CommitTogether", "CommitFile"),
-    *("ComposeFile", "Concat", "Copy of a tree", "SetReplication of a tree", "Delete of a tree for good"),
-    *("ListDirectory of the files", "ListTree", "ListObjects with a delimiter", "ListVersions", "ListPast"),
-    *("LocateFiles", "LocateMany", "DiffDirectories", "ListSnapshots", "ListQuotas", "ListSchedules"),
-    *("CommitFile of stored chunks", "CommitFiles", "AppendExtents", "WriteRange", "CopyStep of a tree"),
+    "extents": ("CommitFile of stored chunks", "ComposeFile", "WriteRange", "AppendExtents", "Concat", "CommitMany"),
+    "entries": ("Copy of a tree", "SetReplication of a tree", "Delete of a tree for good"),
+    "many_attributes": ("CommitMany", "CommitFiles", "CommitTogether"),
+    "chains": ("Copy of a tree", "CommitMany of new names", "Concat", "ListVersions"),
+    "hard_links": ("CommitMany", "SetReplication of a tree"),
+    "versions": ("DeleteVersions", "DeleteMany"),
+    "deep_versions": ("CommitMany", "CommitFiles", "DeleteMany", "DeleteVersions"),
 }
 
 
@@ -111,28 +113,25 @@ def loop(run: Run, dimensions: Sequence[str], seconds: float) -> int:
         print(f"building {dimension} ...", file=sys.stderr, flush=True)
         sites[dimension] = build_site(run.do, dimension, f"{ROOT}/{number:02}")
     run.do(m.CreateSnapshot, ROOT, SNAPSHOT)
-    requests = [(name, site, case) for case in CASES if str(case) in WORST for name, site in sites.items()]
-    assert len(requests) == len(WORST) * len(sites), "a request in WORST has no case"
-    for request in requests:
-        print(f"sending {request[2]}: {request[0]} ...", file=sys.stderr, flush=True)
-        run.send(*request)
-    worst = sorted(requests, key=lambda it: run.pauses_s[f"{it[2]}: {it[0]}"])[-REPEATED_COUNT:]
+    cases = {str(case): case for case in CASES}
+    requests = [(dimension, site, cases[name]) for dimension, site in sites.items() for name in WORST[dimension]]
     end_s, count = time.monotonic() + seconds, 0
-    while time.monotonic() < end_s:
-        run.send(*worst[count % len(worst)])
+    while count < len(requests) or time.monotonic() < end_s:
+        dimension, site, case = requests[count % len(requests)]
+        print(f"{end_s - time.monotonic():.0f} s left, {case}: {dimension} ...", file=sys.stderr, flush=True)
+        run.send(dimension, site, case)
         count += 1
     for name in sorted(run.pauses_s, key=run.pauses_s.__getitem__, reverse=True)[:SHOWN_MAX]:
         print(f"{run.pauses_s[name]:7.3f} s  {name}")
     elections = run.term() - first_term
-    print(f"{len(requests)} requests, {count} repetitions, {elections} elections")
+    print(f"{count} requests, {elections} elections")
     return elections
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seconds", type=float, default=300.0, help="duration of the loop (default: %(default)s)")
-    default = [name for name in DIMENSIONS if name not in ("plain", "long_tables")]  # `tables` leaves no room for more
-    parser.add_argument("--dimensions", nargs="+", choices=DIMENSIONS, default=default, metavar="NAME")
+    parser.add_argument("--dimensions", nargs="+", choices=WORST, default=list(WORST), metavar="NAME")
     options = parser.parse_args()
     exit_on_signals()
     with ClusterUnderTest(chunk_servers=3) as cluster, cluster.client(timeout_s=TIMEOUT_S) as client:
