@@ -26,7 +26,7 @@ from dfs.sync.direction import Direction, RunOptions
 from dfs.sync.local_tree import WritableDirectories, set_local_attributes
 from dfs.sync.omissions import versions_note
 from dfs.sync.plan import Action, Entry, PlanOptions, Step, Type, child_path, compared_ms, plan_tree
-from dfs.sync.remote_tree import leads_to_directory
+from dfs.sync.remote_tree import DirectoryModes, leads_to_directory
 from dfs.sync.resume.download import download_file
 from dfs.sync.source_cluster import SourceCluster
 from dfs.sync.transfer import Transfer
@@ -45,7 +45,7 @@ class Download(Direction):
         self, transfer: Transfer, local: Path, remote: str, plan_options: PlanOptions, options: RunOptions
     ) -> None:
         super().__init__(transfer, local, remote, plan_options, options)
-        self._writable = WritableDirectories()
+        self._writable, self._mode_of = WritableDirectories(), DirectoryModes(self.client)
         self._backup = BackupDirectory(options.backup_directory, local) if options.backup_directory else None
         self._backup_path = self._backup.path_in_target if self._backup else None
         self._source: SourceCluster | None = None  # only with --delete
@@ -254,7 +254,7 @@ class Download(Direction):
         self.created(step.path)
 
     def make(self, step: Step) -> None:
-        make_local_directory(self.local_path(step.path), self.client.stat(self.remote_path(step.path)).mode)
+        make_local_directory(self.local_path(step.path), self._mode_of(self.remote_path(step.path)))
 
     def prepare_parent(self, path: str) -> None:
         self._writable.add(self.local_path(path).parent)

@@ -18,6 +18,7 @@ from dfs.sync.plan import DIRECTORY, EPOCH_MS, SPECIAL_SIZE, CompactListing, Ent
 from dfs.sync.xattrs import remote_xattrs
 
 SUBTREE_ENTRIES_MAX: Final = 20_000  # the largest subtree whose attributes are read in one walk
+ENTRIES_PER_REQUEST: Final = 50  # a walk reads this many in the time of one request
 
 
 class RemoteTree:
@@ -153,6 +154,25 @@ class RemoteAttributes:
             if is_small and not self._preserve.xattrs:
                 self._small_subtrees.add(paths.join(directory, status.path))
         return found
+
+
+class DirectoryModes:
+    """Returns the modes of the directories that a download creates, which it does depth first."""
+
+    def __init__(self, client: DfsClient) -> None:
+        self._client = client
+        self._cached: dict[str, int] = {}
+
+    def __call__(self, directory: str) -> int:
+        if directory in self._cached:
+            return self._cached.pop(directory)
+        status = self._client.stat(directory)
+        entry_count = status.directory_count + status.file_count
+        if 0 < entry_count <= min(SUBTREE_ENTRIES_MAX, ENTRIES_PER_REQUEST * (status.directory_count - 1)):
+            with contextlib.suppress(NotFound, NotADirectory, AccessDenied):  # each directory reports its own error
+                entries = self._client.walk(directory)
+                self._cached = {path: it.mode for path, it in entries if it.kind is Kind.DIRECTORY}
+        return status.mode
 
 
 def leads_to_directory(client: DfsClient, link: str) -> bool:

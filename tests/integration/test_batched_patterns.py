@@ -166,3 +166,13 @@ def test_holes_are_not_read(fs, tmp_path: Path) -> None:
         assert has_same_content(fs.client, "/image", local) == is_same
     write(4 * TIB + 3, b"\0")
     assert not has_same_content(fs.client, "/image", local)
+
+
+def test_sync_reads_the_modes_of_new_directories_in_one_walk(fs, requests, tmp_path):
+    for number in range(30):
+        fs.client.make_directory(f"/modes/new/{number}", parents=True)
+    fs.client.chmod("/modes/new/7", 0o700)
+    requests.clear()
+    dfs(fs.client, tmp_path, "sync", "dfs:/modes", str(tmp_path))
+    assert requests["Stat"] < FEW
+    assert [it.name for it in (tmp_path / "new").iterdir() if not it.stat().st_mode & 0o077] == ["7"]
