@@ -48,7 +48,7 @@ def jobs(source: Path) -> dict[tuple[str, int], list[list[str]]]:
             [rclone, "cat", "peer:bench/few/0"],
         ],
         ("Store 4 KiB", 0): [
-            [DFS, "put", "--force", "--quiet", str(source), "/bench/new"],
+            [DFS, "put", "--force", str(source), "/bench/new"],
             [mc, "put", "--quiet", str(source), "peer/bench/new"],
             [rclone, "copyto", "--ignore-times", str(source), "peer:bench/new"],
         ],
