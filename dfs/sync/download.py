@@ -45,7 +45,8 @@ class Download(Direction):
         self, transfer: Transfer, local: Path, remote: str, plan_options: PlanOptions, options: RunOptions
     ) -> None:
         super().__init__(transfer, local, remote, plan_options, options)
-        self._writable, self._mode_of = WritableDirectories(), DirectoryModes(self.client)
+        self._writable = WritableDirectories()
+        self._mode_of = DirectoryModes(self.client, may_walk=not plan_options.rules)
         self._backup = BackupDirectory(options.backup_directory, local) if options.backup_directory else None
         self._backup_path = self._backup.path_in_target if self._backup else None
         self._source: SourceCluster | None = None  # only with --delete

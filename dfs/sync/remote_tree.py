@@ -159,8 +159,9 @@ class RemoteAttributes:
 class DirectoryModes:
     """Returns the modes of the directories that a download creates, which it does depth first."""
 
-    def __init__(self, client: DfsClient) -> None:
-        self._client = client
+    def __init__(self, client: DfsClient, *, may_walk: bool) -> None:
+        """Without `may_walk`, each costs a request. A walk would also read the subtrees that rules exclude."""
+        self._client, self._may_walk = client, may_walk
         self._cached: dict[str, int] = {}
 
     def __call__(self, directory: str) -> int:
@@ -168,7 +169,8 @@ class DirectoryModes:
             return self._cached.pop(directory)
         status = self._client.stat(directory)
         entry_count = status.directory_count + status.file_count
-        if 0 < entry_count <= min(SUBTREE_ENTRIES_MAX, ENTRIES_PER_REQUEST * (status.directory_count - 1)):
+        entries_max = min(SUBTREE_ENTRIES_MAX, ENTRIES_PER_REQUEST * (status.directory_count - 1))
+        if self._may_walk and 0 < entry_count <= entries_max:
             with contextlib.suppress(NotFound, NotADirectory, AccessDenied):  # each directory reports its own error
                 entries = self._client.walk(directory)
                 self._cached = {path: it.mode for path, it in entries if it.kind is Kind.DIRECTORY}

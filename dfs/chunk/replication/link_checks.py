@@ -46,7 +46,8 @@ class LinkChecks:
 
     def order(self, reply: m.HeartbeatReply) -> None:
         with self._changed:
-            self._waiting |= dict.fromkeys(reply.link_checks, m.LinkUrgency.ROUTINE) | dict(reply.link_urgencies)
+            orders = dict.fromkeys(reply.link_checks, m.LinkUrgency.ROUTINE) | dict(reply.link_urgencies)
+            self._waiting |= {address: max(it, self._waiting.get(address, it)) for address, it in orders.items()}
             self._usual_speed, self._may_presume = reply.link_speed, bool(reply.link_urgencies)
             self._changed.notify()
 

@@ -61,7 +61,7 @@ class Network:
         servers = [Vitals(Location(it.encode(), it, it), 10, 0, 0) for it in self.speeds]
         self.verdict = judge(servers, self.links, self.now_s, self.verdict, Leaders())
         for (one, other), urgency in self.links.due_checks([*self.speeds], self.now_s).items():
-            self._orders[one][other] = urgency
+            self._orders[one][other] = max(urgency, self._orders[one].get(other, urgency))
         for one, allowance in self.allowances.items():
             allowance.refill(self.written_size, self.now_s)
             while chosen := allowance.choose(self._orders[one], round(self.verdict.usual_speed)):
