@@ -46,7 +46,8 @@ class Atomic(NamedTuple):
             )
         return found
 
-    screened = fitting
+    def screened[CommandT: m.Message](self, parts: StateParts, sent: CommandT) -> CommandT:
+        return self.fitting(parts, sent)
 
 
 class Batch(NamedTuple):
