@@ -12,9 +12,10 @@ DATA = os.urandom(500_000)
 
 
 def stored_count(cluster):
-    """Return the number of replicas that have the size of `DATA` or more."""
+    """Return how often the disks hold `DATA`. Other large files, such as metadata backups, can appear at any time."""
     files = [path for server in cluster.config.chunk_servers for disk in server.data_dirs for path in disk.rglob("*")]
-    return sum(path.is_file() and path.stat().st_size >= len(DATA) for path in files)
+    large = [path for path in files if path.is_file() and path.stat().st_size >= len(DATA)]
+    return sum(path.read_bytes().count(DATA[:64]) for path in large)
 
 
 def test_the_dashboard_stores_nothing_of_an_upload_that_exceeds_its_quota(cluster, client, operator, home):
@@ -32,6 +33,7 @@ def test_the_gateway_stores_only_the_first_of_many_refused_puts(cluster, client)
     filler = client.put(DATA * 10, "/refused/filler")
     with running_gateway(cluster) as gateway, gateway.boto3(credentials) as s3:
         before = stored_count(cluster)
+        assert before >= 10 * filler.replication
         for number in range(30):
             assert error_code(s3.put_object, Bucket="refused", Key=f"k{number}", Body=DATA) == "QuotaExceeded"
         assert stored_count(cluster) <= before + filler.replication
