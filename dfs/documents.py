@@ -163,6 +163,9 @@ def key_json(key: m.KeyRecord, now_ms: int = 0) -> Json:
         "status": key.status(now_ms or key.changed_ms),
         "path": key.root,
         "rights": KeyRights(key.rights).names,
+        "grants": [
+            {"path": it.path, "rights": KeyRights(it.rights).names, "groups": [*it.groups]} for it in key.grants
+        ],
         "uid": key.owner[0] if key.owner else None,
         "gid": key.owner[1] if key.owner else None,
         **fields(key, "generation secret_number created_ms changed_ms"),

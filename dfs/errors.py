@@ -33,6 +33,7 @@ IN_PROGRESS = "in_progress"  # a key of the `details` of `Overloaded`; "started"
 UNSEALED_FILE = "unsealed_file"  # a key of the `details` of `NotEnoughServers`: the file whose tail cannot be sealed
 RESERVES_QUOTA = "reserves_quota"  # a key of `details`, with `UNSEALED_FILE`; "yes" if its reservation is in the way
 RESERVED_MAX = "reserved_max"  # a key of the `details` of `TailOpen`: what the tails in `directory` may still reserve
+OUTSIDE = "outside"  # a key of the `details` of `AccessDenied`: "ancestor" above a grant, "yes" elsewhere outside
 UNFINISHED = "unfinished"  # a key of the `details` of `QuotaExceeded`: the text that names unfinished transfers
 MAY_HAVE_HAPPENED = "may_have_happened"  # a key of `details`; "yes" if the change may have been applied
 

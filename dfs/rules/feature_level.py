@@ -29,4 +29,5 @@ LEVEL_USED_DIRECTORIES: Final = 8  # a directory that is in use outlives its las
 LEVEL_ACTORS: Final = 8  # a change names the Unix user who made it, and the trash records who deleted an entry
 LEVEL_CONCURRENT_SWEEPS: Final = 8  # a request waits only for the part of a sweep of versions that it touches
 LEVEL_UNDELETE_BATCHES: Final = 8  # one command restores several trash entries
+LEVEL_GRANTS: Final = 8  # an access key has several grants (dfs.net.grants)
 LEVEL_WORK_BUDGET: Final = 8  # a batch or step ends when its work budget is spent (dfs.master.state.tree.budget)

@@ -60,6 +60,23 @@ class Keys(Caller):
         number, own_ids = self._secret.number, creator().creator
         return self._change(lambda call: m.CreateKey(call, *fields, number, expires_ms, owner, own_ids), m.KeyReply).key
 
+    def grant(
+        self, name: str, path: paths.AnyPath, rights: str | Iterable[str], *, groups: Iterable[int] | None = None
+    ) -> m.KeyRecord:
+        """Give a key rights on a directory, in place of those of an earlier grant for it. Its secret stays valid.
+
+        A missing directory is created. `groups` are GIDs that the key's owner has while the grant lasts. By default
+        they stay as they are, and a new grant for a setgid directory has that directory's group.
+        """
+        fields = name, paths.normalise(path), int(parse_rights(rights)), None if groups is None else tuple(groups)
+        own_ids = creator().creator
+        return self._change(lambda call: m.SetGrant(call, *fields, own_ids), m.KeyReply).key
+
+    def remove_grant(self, name: str, path: paths.AnyPath) -> m.KeyRecord:
+        """End a key's grant for a directory, with its transfers and locks there. A key needs at least one grant."""
+        directory = paths.normalise(path)
+        return self._change(lambda call: m.RemoveGrant(call, name, directory), m.KeyReply).key
+
     def rotate(self, name: str, *, expires_ms: int | None = None) -> m.KeyRecord:
         """Replace a key's secret, which invalidates the old one. `expires_ms` None keeps the expiry time.
 

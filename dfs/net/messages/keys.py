@@ -5,8 +5,10 @@ The masters store no secret of a key. It is derived from the cluster secret and 
 """
 
 import enum
+from functools import cached_property
 from typing import Final
 
+from dfs.net.grants import Grants, KeyGrant
 from dfs.net.messages.base import Message, Mutation, message
 from dfs.net.parts import Part
 
@@ -21,14 +23,16 @@ __all__ = [
     "KeyState",
     "ListKeys",
     "ListKeysReply",
+    "RemoveGrant",
     "RevokeKey",
     "RotateKey",
+    "SetGrant",
 ]
 KEYS_PAGE_MAX: Final = 200  # entries in a ListKeysReply
 
 
 class KeyRights(enum.IntFlag):
-    """What an access key may do in its directory. A key with WRITE always has APPEND."""
+    """What an access key may do in a directory. A key with WRITE always has APPEND."""
 
     READ = 1  # read contents and extended attributes
     LIST = 2  # list names
@@ -48,20 +52,29 @@ class KeyState(enum.IntEnum):
     DISABLED = 3  # by an import or a restore from backup, until the key is enabled or rotated
 
 
-class KeyRecord(Part, frozen=True, array_like=True, gc=False):
-    """An entry of the masters' key table."""
+class KeyRecord(Part, frozen=True, array_like=True, dict=True):
+    """An entry of the masters' key table. Ask `grants` what the key may do.
+
+    `root` and `rights` are always its first grant, so a program that knows no others assumes too little access.
+    """
 
     key_id: bytes
     name: str  # unique among the keys that are not revoked
-    root: str  # the key's directory, without symbolic links
+    root: str  # the key's own directory, in which its user starts
     rights: int  # KeyRights
     generation: int  # increases with each rotation
     secret_number: int  # the cluster secret from which the key's secret is derived
     state: KeyState
     created_ms: int
-    changed_ms: int  # the last rotation or change of state
+    changed_ms: int  # the last rotation, or change of state or grants
     expires_ms: int = 0  # 0: never
     owner: tuple[int, int] | None = None  # UID and GID of the entries that the key creates; None: any
+    granted: tuple[KeyGrant, ...] = ()  # all grants; empty until the first `SetGrant`, which also shows ancestors
+    reductions: int = 0  # how often it has lost rights, which ends its chunk tokens
+
+    @cached_property
+    def grants(self) -> Grants:
+        return Grants(self.granted or [KeyGrant(self.root, self.rights)], shows_ancestors=bool(self.granted))
 
     def status(self, now_ms: int) -> str:
         """Return active, expired, revoked or disabled. Only an active key is accepted."""
@@ -134,3 +147,22 @@ class EnableKey(Mutation, frozen=True, array_like=True):
     """Enable a disabled key with its present secret. An active key stays as it is. Reply: KeyReply."""
 
     name: str
+
+
+@message(0x0778)
+class SetGrant(Mutation, frozen=True, array_like=True):
+    """Add a grant to a key, or change the one for `path`. Create the directory if it is missing. Reply: KeyReply."""
+
+    name: str
+    path: str
+    rights: int  # KeyRights
+    groups: tuple[int, ...] | None = None  # None: unchanged; for a new grant, the group of a setgid directory
+    creator: tuple[int, int] | None = None  # as in `CreateKey`
+
+
+@message(0x0779)
+class RemoveGrant(Mutation, frozen=True, array_like=True):
+    """End a key's grant for `path`, which must not be its only one. Reply: KeyReply."""
+
+    name: str
+    path: str
