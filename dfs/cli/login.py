@@ -9,12 +9,12 @@ import click
 from dfs import paths
 from dfs.cli import exit_codes, output
 from dfs.cli.context import Cli
+from dfs.cli.grants import grants_text
 from dfs.cli.group import command, pass_cli
 from dfs.client import ClusterAccess, DfsClient
 from dfs.client.rpc.cluster_search import KEY_FILE_VARIABLE, TIMEOUT_S
 from dfs.errors import ConfigError
 from dfs.net.key_file import FILE_SIZE_MAX, KeyFile
-from dfs.net.messages import KeyRights
 
 
 @command("login")
@@ -44,8 +44,9 @@ def login_command(cli: Cli, file: str) -> None:
         raise ConfigError(f"cannot create {copy.parent} for the key file: {error.strerror}") from None
     KeyFile(key, found.masters, record.root, record.name, record.expires_ms).write(copy, overwrite=True)
     _select(cli, copy, record.root)
-    rights = ", ".join(KeyRights(record.rights).names)
-    output.message(f"logged in to cluster {key.cluster!r} as {record.name}: {rights} in {output.display(record.root)}")
+    output.message(f"logged in to cluster {key.cluster!r} as {record.name}: {grants_text(record)}")
+    if len(record.grants.roots()) > 1:
+        output.message("`dfs ls /` leads to all of these directories, and `dfs mount / DIR` mounts them")
     _warn_if_overridden(cli, KEY_FILE_VARIABLE, "DFS_CONFIG")
 
 

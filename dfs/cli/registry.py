@@ -95,7 +95,7 @@ COMMANDS: Final[dict[str, Entry]] = {
         ("fsck", "cluster.fsck", "Check for missing, under-replicated and corrupt chunks."),
         ("explain", "cluster.explain", "Explain where a path's data is stored and when it will be repaired."),
         ("doctor", "cluster.doctor", "Check configuration, clocks, disks, ports, versions and quorum."),
-        ("key", "cluster.key", "Create, list, rotate and revoke access keys."),
+        ("key", "cluster.key", "Create, list, change, rotate and revoke access keys."),
         ("admin", "admin.commands", "Administer masters and chunk servers."),
         ("secret", "cluster.secret", "Rotate the cluster secret."),
         ("chaos", "cluster.chaos", "Inject faults and check that the cluster's guarantees hold."),

@@ -16,6 +16,7 @@ from dfs.admin.local.cluster import LocalCluster, local_log_reasons
 from dfs.admin.local.machine import inspect_machine, is_writable_by_others
 from dfs.cli import exit_codes, output
 from dfs.cli.context import Cli, default_config
+from dfs.cli.grants import grants_text
 from dfs.cli.group import command, json_option, pass_cli
 from dfs.config import BYTE_ORDER_MARKS, ClusterConfig, load_config
 from dfs.errors import ConfigError, ConnectionFailed, DfsError
@@ -26,7 +27,6 @@ from dfs.health.codes import Code, Level
 from dfs.health.diagnosis import diagnose
 from dfs.health.findings import Finding, ok, problem, skipped
 from dfs.health.observation import Observation
-from dfs.net.messages import KeyRights
 from dfs.net.security.auth import ClusterKey
 from dfs.s3.setting_survey import survey_settings
 from dfs.system import presence
@@ -147,9 +147,7 @@ def _check_access_key(cli: Cli, where: str, *, offline: bool) -> Iterator[Findin
         yield skipped("key", where, f"a valid key file for cluster {access.cluster!r}; {limit}")
         if not offline:
             key = cli.client.keys.own()
-            yield ok(
-                "key", key.name, f"accepted by the cluster: {', '.join(KeyRights(key.rights).names)} in {key.root}"
-            )
+            yield ok("key", key.name, f"accepted by the cluster: {grants_text(key)}")
             yield from _check_reach(cli)
     except ConnectionFailed as error:
         cause = cli.system_cluster_hint() if cli.settings.proxy else "check the network of this machine"

@@ -1,4 +1,4 @@
-"""The command `key`, which creates, lists, rotates and revokes access keys."""
+"""The command `key`, which creates, lists, rotates and revokes access keys, and changes their grants."""
 
 import contextlib
 import os
@@ -6,17 +6,20 @@ import secrets
 import sys
 import tempfile
 from collections.abc import Iterable
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 import click
 
+from dfs import paths
 from dfs.admin.health_collector import check_keys_are_usable
 from dfs.cli import output
 from dfs.cli.context import Cli
 from dfs.cli.exit_codes import describe, report
+from dfs.cli.grants import grants_text
 from dfs.cli.group import Command, SubcommandGroup, json_option, pass_cli
-from dfs.cli.operands import REMOTE
+from dfs.cli.operands import REMOTE, REMOTE_DIRECTORY
 from dfs.cli.owners import group_number, user_number
 from dfs.client.api.keys import parse_rights
 from dfs.documents import key_json, s3_credentials_json
@@ -47,9 +50,9 @@ class Expiry(click.ParamType):  # type: ignore[type-arg]
             self.fail(str(error), param, ctx)
 
 
-def _rights(_ctx: click.Context, _param: click.Parameter, value: str) -> list[str]:
+def _rights(_ctx: click.Context, _param: click.Parameter, value: str | None) -> list[str] | None:
     try:
-        return parse_rights(value).names
+        return None if value is None else parse_rights(value).names
     except InvalidArgument as error:
         raise click.BadParameter(error.message) from None
 
@@ -65,6 +68,18 @@ def _owner(_ctx: click.Context, _param: click.Parameter, value: str | None) -> t
     return uid, gid
 
 
+def _groups(_ctx: click.Context, _param: click.Parameter, values: tuple[str, ...]) -> list[int] | None:
+    return [group_number(value) for value in values if value] if values else None
+
+
+_rights_option: Final = partial(
+    click.option,
+    "--rights",
+    callback=_rights,
+    metavar="RIGHTS",
+    help="Comma-separated: read (contents), list (names), append (add without replacing), write (any change),"
+    " govern (override governance locks and legal holds).",
+)
 _expires_option: Final = click.option(
     "--expires",
     "expires_ms",
@@ -80,23 +95,16 @@ _force_option: Final = click.option("-f", "--force", is_flag=True, help="Replace
 
 @click.group("key", cls=SubcommandGroup, default="ls")
 def key_command() -> None:
-    """Manage access keys, which give a user rights on one directory.
+    """Manage access keys, which give a user rights on directories.
 
-    These commands need the cluster secret. A user needs only the key file: `dfs login FILE`.
+    These commands need the cluster secret, except `dfs key ls`. A user needs only the key file: `dfs login FILE`.
     """
 
 
 @key_command.command("create", cls=Command)
 @click.argument("name")
 @click.option("--path", "directory", required=True, type=REMOTE, help="The key's directory; created if missing.")
-@click.option(
-    "--rights",
-    required=True,
-    callback=_rights,
-    metavar="RIGHTS",
-    help="Comma-separated: read (contents), list (names), append (add without replacing), write (any change),"
-    " govern (override governance locks and legal holds).",
-)
+@_rights_option(required=True)
 @_expires_option
 @click.option("--owner", callback=_owner, metavar="USER[:GROUP]", help="The owner of all entries that the key creates.")
 @_output_option
@@ -147,6 +155,46 @@ def _undo_create(cli: Cli, name: str, key_id: bytes) -> None:
         output.notice(f"dfs: key: {name} may exist without a key file; run: dfs key revoke {shell_quote(name)}")
 
 
+@key_command.command("grant", cls=Command)
+@click.argument("name")
+@click.argument("directory", type=REMOTE_DIRECTORY, metavar="PATH")
+@_rights_option()
+@click.option(
+    "--group",
+    "groups",
+    multiple=True,
+    callback=_groups,
+    metavar="GROUP",
+    help="A supplementary group of the key's owner; repeatable, and '' for none. Default: unchanged, or for a new"
+    " grant the group of a setgid directory.",
+)
+@click.option("--remove", is_flag=True, help="End the grant for PATH, with the key's transfers and locks there.")
+@json_option
+@pass_cli
+def key_grant(
+    cli: Cli, name: str, directory: str, rights: list[str] | None, groups: list[int] | None, remove: bool, as_json: bool
+) -> None:
+    """Give the key NAME rights on the directory PATH, or change or remove them. The key file stays valid.
+
+    PATH is created if it is missing. Where grants nest, their rights add up. The directories above the grants show the
+    key only the names that lead to them. A key has from 1 to 256 grants.
+    """
+    if remove == (rights is not None):
+        raise click.UsageError("specify either --rights or --remove")
+    if remove and groups is not None:
+        raise click.UsageError("--group cannot be combined with --remove")
+    keys, path = cli.client.keys, cli.resolve(directory)
+    key = keys.remove_grant(name, path) if rights is None else keys.grant(name, path, rights, groups=groups)
+    if remove and (outer := key.grants.root_of(path)):
+        cli.warn_once(f"the grant for {output.display(outer)} still covers {output.display(path)}")
+    for setting in _bucket_settings(cli, {key.key_id}, is_active=False, below=path):
+        output.notice(f"dfs: key grant: {setting} depended on this grant")
+    if as_json:
+        output.print_json(key_json(key))
+    else:
+        output.message(f"access key {key.name} has: {grants_text(key)}")
+
+
 @key_command.command("rotate", cls=Command)
 @click.argument("name")
 @_expires_option
@@ -157,8 +205,8 @@ def _undo_create(cli: Cli, name: str, key_id: bytes) -> None:
 def key_rotate(cli: Cli, name: str, expires_ms: int | None, file: str | None, force: bool, as_json: bool) -> None:
     """Replace the secret of the key NAME and output the new key file. The old secret stops working at once.
 
-    The directory, the rights and, without --expires, the expiry time stay the same. This also enables a key that an
-    import or a restore from backup has disabled. --json also prints the key's S3 credentials.
+    The grants and, without --expires, the expiry time stay the same. This also enables a key that an import or a
+    restore from backup has disabled. --json also prints the key's S3 credentials.
 
     An S3 secret that you chose for the key stops working too; restart the gateways with a new one. The bucket policies
     and lifecycle rules that the key has set stay in effect, so revoke a stolen key instead of rotating it.
@@ -172,7 +220,7 @@ def key_rotate(cli: Cli, name: str, expires_ms: int | None, file: str | None, fo
     _report(key, "rotated", target, as_json=as_json)
     if target is not None and not as_json:
         output.message("if you chose an S3 secret for this key, restart the gateways with a new one")
-    for setting in _bucket_settings(cli, {key.key_id}, only_active=True):
+    for setting in _bucket_settings(cli, {key.key_id}, is_active=True):
         output.notice(f"dfs: key rotate: {setting} stays in effect; to end it, revoke the key")
 
 
@@ -192,7 +240,7 @@ def key_enable(cli: Cli, names: tuple[str, ...], as_json: bool) -> None:
             with failures.catch():
                 keys.append(cli.client.keys.enable(name))
         if keys:
-            for setting in _bucket_settings(cli, {key.key_id for key in keys}, only_active=True):
+            for setting in _bucket_settings(cli, {key.key_id for key in keys}, is_active=True):
                 output.notice(f"dfs: key enable: {setting} is in effect")
             cli.client.keys.wait_for_servers()
     finally:  # an error does not undo the keys that are already enabled
@@ -203,12 +251,17 @@ def key_enable(cli: Cli, names: tuple[str, ...], as_json: bool) -> None:
     failures.finish()
 
 
-def _bucket_settings(cli: Cli, key_ids: set[bytes], *, only_active: bool = False) -> list[str]:
+def _bucket_settings(
+    cli: Cli, key_ids: set[bytes], *, is_active: bool | None = None, below: str = paths.ROOT
+) -> list[str]:
     """Describe the bucket settings that act as these keys. An error is ignored, because the keys have changed."""
     subjects = {"policy": "public access to", "lifecycle": "the expiry of objects in"}
     with contextlib.suppress(DfsError):
-        found = [it for it in settings_of_keys(cli.client, key_ids) if not (only_active and why_inactive(it))]
-        return [f"{subjects[it.kind]} {output.display(it.bucket)}" for it in found]
+        return [
+            f"{subjects[it.kind]} {output.display(it.bucket)}"
+            for it in settings_of_keys(cli.client, key_ids)
+            if is_active in (None, not why_inactive(it)) and paths.is_below(it.bucket, below)
+        ]
     return []
 
 
@@ -232,9 +285,14 @@ def key_revoke(cli: Cli, name: str, as_json: bool) -> None:
 @json_option
 @pass_cli
 def key_ls(cli: Cli, with_revoked: bool, as_json: bool) -> None:
-    """List the access keys."""
-    keys = [key for key in cli.client.keys.list() if with_revoked or key.state is not KeyState.REVOKED]
-    now_ms = cli.client.keys.now_ms()
+    """List the access keys, with a row for each grant. With an access key, list only that key.
+
+    OWNER is followed by the supplementary groups of the grant, as in 1000:1000+2000.
+    """
+    client, is_own = cli.client, cli.client.access.uses_key
+    found = [client.keys.own()] if is_own else client.keys.list()
+    keys = [key for key in found if with_revoked or key.state is not KeyState.REVOKED]
+    now_ms = found[0].changed_ms if is_own else client.keys.now_ms()  # the masters accept only an active key
     if as_json:
         output.print_json_array(key_json(key, now_ms) for key in keys)
         return
@@ -242,15 +300,18 @@ def key_ls(cli: Cli, with_revoked: bool, as_json: bool) -> None:
         (
             key.name,
             key.status(now_ms),
-            ",".join(KeyRights(key.rights).names),
-            "{}:{}".format(*key.owner) if key.owner else "-",
+            ",".join(KeyRights(grant.rights).names),
+            "+".join(["{}:{}".format(*key.owner) if key.owner else "-", *map(str, grant.groups)]),
             output.local_time(key.expires_ms) if key.expires_ms else "never",
-            output.display(key.root),
+            output.display(grant.path),
         )
         for key in keys
+        for grant in key.grants
     ]
     table = output.keyed_table([("NAME", "STATUS", "RIGHTS", "OWNER", "EXPIRES", "DIRECTORY"), *rows])
     output.lines(table if rows else ["there are no access keys"])
+    if is_own:
+        return
     output.messages(disabled_keys_notice(keys))
     if orphans := [key.name for key in keys if key.status(now_ms) == "active" and not _has_secret(cli, key)]:
         why = f"the secret of {names_text(orphans)} is not in the secret file"
@@ -326,7 +387,5 @@ def _report(key: KeyRecord, verb: str, target: Path | None, *, as_json: bool) ->
     if as_json or target is None:
         return
     until = f" until {output.local_time(key.expires_ms)}" if key.expires_ms else ""
-    output.message(
-        f"{verb} access key {key.name}: {', '.join(KeyRights(key.rights).names)} on {output.display(key.root)}{until}"
-    )
+    output.message(f"{verb} access key {key.name}: {grants_text(key, 'on')}{until}")
     output.message(f"give the key file to its user, who runs: dfs login {shell_quote(str(target))}")

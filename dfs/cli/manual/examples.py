@@ -170,6 +170,10 @@ EXAMPLES: Final[dict[str, dict[str, str]]] = {
         "Give a user a directory": "dfs key create ada --path /ada --rights read,list,write -o ada.key",
         "Print read-only S3 credentials for one bucket": "dfs key create app --path /photos --rights read,list --env",
     },
+    "key grant": {
+        "Let a user read a project with the same key": "dfs key grant ada /projects/atlas --rights read,list",
+        "End that access": "dfs key grant ada /projects/atlas --remove",
+    },
     "key rotate": {"Replace a leaked key and its file": "dfs key rotate ada -f -o ada.key"},
     "key enable": {"Enable two keys after a restore": "dfs key enable ada app"},
     "key revoke": {"End a user's access, and keep the files": "dfs key revoke ada"},

@@ -3,7 +3,6 @@
 from collections.abc import Iterator
 from typing import Final
 
-from dfs import paths
 from dfs.health.codes import Code
 from dfs.health.findings import Finding, ok, problem
 from dfs.health.observation import BucketSetting, Observation
@@ -41,6 +40,6 @@ def why_inactive(setting: BucketSetting) -> str:
         return "the access key that set it no longer exists"
     if (status := key.status(setting.now_ms)) != "active":
         return f"the access key {key.name!r} that set it is {status}"
-    if not paths.is_below(setting.bucket, key.root):
-        return f"the bucket was moved out of the directory of the access key {key.name!r} that set it"
+    if not key.grants.rights_at(setting.bucket):
+        return f"the bucket is no longer in a directory of the access key {key.name!r} that set it"
     return ""
