@@ -4,7 +4,9 @@ The known differences are not generated. In dfs, `-size` counts bytes by default
 matches a directory. `-mmin` counts whole minutes, as `-mtime` counts days.
 """
 
+import grp
 import os
+import pwd
 import random
 import shutil
 import subprocess
@@ -27,6 +29,10 @@ NAMES = (*"abkzK17!^-]_", "ab", "ka", "Ab", "a.tex", "k.TEX", ".k", ".a.tex", "a
 DIRECTORIES = ("t", "t/d", "t/d/k2", "t/.h", "t/e")
 CLASS_MEMBERS = (*"abkK1.*^!", "a-k", "0-9", "z-a", r"\]", r"\\", r"\-", "[:digit:]", "[:alpha:]", "[:punct:]")
 CASE_COUNT = 300
+UIDS = (os.getuid(), 1, 54321)  # only root can give local files to the others
+GIDS = (os.getgid(), 2, 54321)
+USERS = (*map(str, UIDS), *(it.pw_name for it in pwd.getpwall() if it.pw_uid in UIDS))
+GROUPS = (*map(str, GIDS), *(it.gr_name for it in grp.getgrall() if it.gr_gid in GIDS))
 
 
 @pytest.fixture(scope="module")
@@ -48,6 +54,12 @@ def trees(tmp_path_factory):
         for name, target in (("to-file", "a"), ("to-directory", "d"), (".h/dangling", "none")):
             (local / "t" / name).symlink_to(target)
             client.symlink(target, f"/t/{name}")
+        for entry in sorted(local.rglob("*")):
+            if os.geteuid() == 0:
+                os.lchown(entry, rand.choice(UIDS), rand.choice(GIDS))
+            client.chown(
+                f"/{entry.relative_to(local)}", entry.lstat().st_uid, entry.lstat().st_gid, follow_symlinks=False
+            )
 
         def dfs(*words: str) -> list[bytes]:
             context = Cli(client=client, environ={"DFS_SETTINGS": str(local / "metadata.json")})
@@ -96,6 +108,8 @@ def expression(rand: random.Random) -> list[str]:
                 ["-mtime", f"{sign}{rand.choice((1, 2, 7))}"],
                 ["-mmin", rand.choice(("+60", "-60", "+3000", "-3000"))],
                 ["-empty"],
+                ["-user", rand.choice(USERS)],
+                ["-group", rand.choice(GROUPS)],
             )
         )
         if test[0] == "-size":
@@ -114,6 +128,16 @@ def test_find_selects_what_gnu_find_selects(trees):
         assert dfs("find", *words, "-0") == expected, words
         results.add(tuple(expected))
     assert len(results) > CASE_COUNT / 3
+
+
+@pytest.mark.parametrize("kind", ["user", "group"])
+@pytest.mark.parametrize("name", ["no-such-name", "", "1x"])
+def test_an_unknown_owner_is_refused_as_by_gnu_find(trees, kind, name):
+    words = ["find", "t", "!", f"-{kind}", name]
+    with pytest.raises(subprocess.CalledProcessError):
+        reference(trees[0], *words)
+    with pytest.raises(AssertionError, match=f"unknown {kind} '{name}' on this machine"):
+        trees[1](*words)
 
 
 @pytest.mark.parametrize("start", ["t/to-directory", "t/to-directory/", "t/to-file", "t/.h/dangling"])

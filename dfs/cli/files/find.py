@@ -1,4 +1,4 @@
-"""The command `find`: search trees by name, type, size and age."""
+"""The command `find`: search trees by name, type, owner, size and age."""
 
 import time
 from collections.abc import Callable, Iterator
@@ -11,10 +11,11 @@ from msgspec.structs import replace
 
 from dfs.cli import output
 from dfs.cli.context import Cli
-from dfs.cli.exit_codes import Failures
+from dfs.cli.files.traversal import walk
 from dfs.cli.files.version_space import emptiness_test
 from dfs.cli.group import Command, command, json_option, pass_cli, stale_option
 from dfs.cli.operands import REMOTE, Operand, statuses
+from dfs.cli.owners import group_number, user_number
 from dfs.cli.quantities import AgeBound, Count, SizeBound
 from dfs.cli.windows_arguments import check_cluster_patterns
 from dfs.errors import InvalidArgument
@@ -26,7 +27,7 @@ from dfs.rules.wildcards import compile_pattern
 Condition = Callable[[Operand, FileStatus], bool]
 
 TYPES: Final = {"f": "file", "d": "directory", "l": "link"}
-TESTS: Final = ("name", "iname", "whole", "kind", "size", "mtime", "mmin", "empty")  # names of parameters
+TESTS: Final = ("name", "iname", "whole", "kind", "user", "group", "size", "mtime", "mmin", "empty")  # parameters
 CONTENT_TESTS: Final = ("size", "mtime", "mmin", "empty")  # an append changes their result
 
 
@@ -121,6 +122,8 @@ _test = partial(click.option, multiple=True)
     type=click.Choice([*TYPES]),
     help="Match only files (f), directories (d) or symbolic links (l).",
 )
+@_test("-user", "--user", metavar="USER", help="Match entries owned by USER, a name on this machine or a numeric ID.")
+@_test("-group", "--group", metavar="GROUP", help="Like -user, for the group.")
 @_test(
     "-size",
     "--size",
@@ -197,7 +200,7 @@ def find_command(
     matches: Iterator[tuple[Operand, Operand, FileStatus]] = (
         (root, operand, status)
         for root, root_status in statuses(cli, paths or (".",), failures, follows_links=False)
-        for operand, status, depth in _walk(cli, root, root_status, maxdepth, failures)
+        for operand, status, depth in walk(cli, root, root_status, maxdepth, failures)
         if depth >= mindepth and is_wanted(operand, status)
     )
     if deletes:
@@ -245,6 +248,12 @@ def _condition(cli: Cli, test: Test, now_ms: int) -> Condition:
             return lambda operand, _: pattern.fullmatch(operand.typed) is not None
         case "kind":
             return lambda _, status: output.type_name(status) == TYPES[test.value]
+        case "user":
+            uid, _ = user_number(test.value)
+            return lambda _, status: status.uid == uid
+        case "group":
+            gid = group_number(test.value)
+            return lambda _, status: status.gid == gid
         case "size":
             return lambda _, status: status.kind is Kind.FILE and test.value.holds_for_size(status.size)
         case "mtime" | "mmin":
@@ -256,32 +265,3 @@ def _condition(cli: Cli, test: Test, now_ms: int) -> Condition:
 
 def _basename(operand: Operand) -> str:
     return operand.path.rpartition("/")[2] or "/"
-
-
-def _walk(
-    cli: Cli, root: Operand, status: FileStatus, depth_max: int | None, failures: Failures
-) -> Iterator[tuple[Operand, FileStatus, int]]:
-    """Yield (operand, status, depth) in pre-order, holding one listing page per level in memory."""
-    yield root, status, 0
-    if status.kind is Kind.DIRECTORY and depth_max is None:  # one page then covers many directories
-        with failures.catch():
-            for path, listed in cli.client.walk(root.path):
-                relative = path.removeprefix(root.path).lstrip("/")
-                yield root.child(relative), listed, relative.count("/") + 1
-            cli.client.stat(root.path)  # the walk ends without an error if the root is moved meanwhile
-        return
-    stack: list[tuple[Operand, Iterator[FileStatus]]] = []
-    if status.kind is Kind.DIRECTORY and depth_max != 0:
-        stack.append((root, cli.client.list(root.path)))
-    while stack:
-        operand, entries = stack[-1]
-        entry: FileStatus | None = None
-        with failures.catch():
-            entry = next(entries, None)
-        if entry is None:
-            stack.pop()
-            continue
-        child = operand.child(entry.path)
-        yield child, entry, len(stack)
-        if entry.kind is Kind.DIRECTORY and len(stack) < (depth_max or 0):
-            stack.append((child, cli.client.list(child.path)))

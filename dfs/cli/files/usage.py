@@ -1,4 +1,4 @@
-"""The `du`, `df` and `count` commands. The masters maintain the totals, so no tree walk is needed.
+"""The `du`, `df` and `count` commands. The masters maintain the totals, so only `du --by-owner` walks a tree.
 
 In `df`, a disk that several chunk servers of this machine share is counted once. While all servers run, the row
 `chunks` and the rows from `garbage` on add up to USED.
@@ -22,6 +22,7 @@ from dfs.documents import df_json, disk_usage, quota_json, share_json, space_fig
 from dfs.health.checks.chunks import full_text
 from dfs.net.messages import CompactionStatus, ErasureStatus, VersioningStatus
 from dfs.net.parts import FileStatus, Kind, QuotaStatus, SpaceStatus
+lazy from dfs.cli.files.owner_usage import print_usage_by_owner
 
 DEPTH_MAX: Final = 100  # upper bound of `du --max-depth`
 
@@ -31,6 +32,7 @@ DEPTH_MAX: Final = 100  # upper bound of `du --max-depth`
 @click.option("-s", "--summarize", is_flag=True, help="Print one total per path instead of one per entry.")
 @click.option("-d", "--max-depth", type=click.IntRange(0, DEPTH_MAX), metavar="N", help="Descend N levels (default 1).")
 @click.option("-c", "--total", "with_total", is_flag=True, help="Print a grand total (not with --json).")
+@click.option("--by-owner", is_flag=True, help="Print one total per owner for all PATHS, largest first.")
 @human_option
 @json_option
 @stale_option
@@ -41,6 +43,7 @@ def du_command(
     summarize: bool,
     max_depth: int | None,
     with_total: bool,
+    by_owner: bool,
     human: bool,
     as_json: bool,
 ) -> None:
@@ -49,9 +52,17 @@ def du_command(
     For a directory, each of its entries is shown unless -s is given. Each hard link counts as a separate file, as it
     does for quotas. An erasure-coded file counts with its replication factor; `dfs df` shows the saving. The
     total of a versioned directory includes its old versions, whose share is noted on stderr.
+
+    --by-owner lists the whole tree. Its columns STORED and NAMES add up to the usage of a quota, and VERSIONS is the
+    part of STORED in old versions. The row (unknown) has what no listing shows, such as delete markers.
     """
     if summarize and max_depth:
         raise click.UsageError("-s and -d are mutually exclusive")
+    if by_owner and max_depth:
+        raise click.UsageError("--by-owner and -d are mutually exclusive; run it for each directory")
+    if by_owner:
+        print_usage_by_owner(cli, paths or (".",), with_total=with_total, human=human, as_json=as_json)
+        return
     failures = cli.failures()
     depth = 0 if summarize else 1 if max_depth is None else max_depth
     size = stored_size = 0
