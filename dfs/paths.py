@@ -28,6 +28,7 @@ PATH_DEPTH_MAX = 512  # components in a path
 ROOT = "/"
 SNAPSHOTS = ".snapshot"  # the reserved name of a directory's snapshot directory
 SNAPSHOTS_MARK = "/.snapshot"  # a quick filter: every path into a snapshot contains this
+TRASH_NAMES = (SNAPSHOTS, SNAPSHOTS, "trash")  # lead to a directory's trash; no snapshot can be named `.snapshot`
 INODE_MARK = "/\0"  # starts a path that is relative to an inode; no stored path contains NUL
 _SHOWN_MAX = 200  # characters of a path in an error message
 _SAVED_SUFFIX = re.compile(r"\.(lost|overwritten|rejected|superseded|uncertain-\d+)--?\d+--?\d+\Z")
@@ -214,6 +215,12 @@ def split_snapshot(path: str) -> tuple[str, tuple[str, ...]] | None:
         return None
     index = parts.index(SNAPSHOTS)
     return "/" + "/".join(parts[:index]), parts[index + 1 :]
+
+
+def is_in_trash(path: str) -> bool:
+    """Return whether a stored path or a request path is at or below the trash of a directory."""
+    _, mark, inner = f"{path}/".partition(f"{SNAPSHOTS_MARK}/")
+    return bool(mark) and tuple(inner.split("/", 2)[:2]) == TRASH_NAMES[1:]
 
 
 def saved_path(path: str, label: str, inode: int, version: int) -> str:
