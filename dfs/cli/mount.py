@@ -39,7 +39,7 @@ OPTIONS: Final = (
     " Deprecated names: private (no_allow_other), async (close=async), sync (close=sync)."
     " Other generic options of mount(8) are accepted and have no effect."
 )
-PATH: Final = "The cluster directory to mount (default: /, or the directory of your access key)."
+PATH: Final = "The cluster directory to mount (default: /, or your key's own directory; / shows all of its grants)."
 FOREGROUND: Final = "Run in the foreground; Ctrl-C unmounts."
 RESTART: Final = "Restart the daemon of MOUNTPOINT with the installed version of dfs. Open files stay valid."
 HELPER_USAGE: Final = "usage: mount.dfs [dfs:]PATH MOUNTPOINT [-sfnv] [-N NAMESPACE] [-o OPTIONS] [-t TYPE]"

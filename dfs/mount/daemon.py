@@ -254,7 +254,7 @@ def _serve(
         def connect() -> MountOptions:
             prepare(client, task)
             if task.access.uses_key:
-                return options_for(client.keys.own(), options)
+                return options_for(client.keys.own(), task.path, options)
             return options
 
         more = (k.LOCKS if options.has_locks else k.NOTHING) | (k.Feature.ALLOW_IDMAP if held.is_hosted else k.NOTHING)

@@ -47,8 +47,15 @@ log = get_logger(__name__)
 class ChangeFeed:
     """Follows the changes of other clients from `start` until `close`."""
 
-    def __init__(self, client: MountClient, nodes: Nodes, notify: Callable[[Notification], None]) -> None:
-        self._notify = notify
+    def __init__(
+        self,
+        client: MountClient,
+        nodes: Nodes,
+        notify: Callable[[Notification], None],
+        on_gap: Callable[[], None] = lambda: None,
+    ) -> None:
+        """`on_gap` is called when the feed continues after a gap, and must not block."""
+        self._notify, self._on_gap = notify, on_gap
         self._client, self._nodes, self._invalidator = client, nodes, Invalidator(self._send)
         self._sweeper = Sweeper(nodes, self._send)
         self._gap_s = -math.inf  # when the last gap began or ended
@@ -93,6 +100,13 @@ class ChangeFeed:
                 for queue, notification in self._changed(*change):
                     if self._is_started:
                         self._invalidator.send(queue, notification)
+
+    def invalidate_all(self) -> None:
+        """Make the kernel fetch all attributes again."""
+        if self._is_started:  # otherwise they are short-lived
+            now_s = time.monotonic()
+            self._sweeper.sweep(now_s - TRACKED_VALID_S - REPEAT_S)
+            self._sweeper.sweep(now_s - REPEAT_S, delay_s=REPEAT_S)
 
     def catch_up(self) -> None:
         """Make the changes that are complete now visible on this mount. The calling request must hold no directory."""
@@ -175,6 +189,7 @@ class ChangeFeed:
         with self._lock:
             if reply.is_gap or feed != self._feed:  # a registration may have failed meanwhile
                 self._gap(time.monotonic())
+                self._on_gap()
             self._feed, self._last, self._polled_s, self._is_cached = reply.feed, reply.last, asked_s, True
             if (interest := self._nodes.freshness.interest) is not None:
                 interest.advance(reply.last)

@@ -9,7 +9,6 @@ from typing import Final
 
 from dfs.client.core.used_directories import keep_directory
 from dfs.errors import DfsError, InvalidArgument, NotFound
-from dfs.mount.access_key import OwnerMap
 from dfs.mount.cache.eviction import Evictor
 from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.changes.authors import run_as_caller
@@ -20,6 +19,7 @@ from dfs.mount.data.services import NO_PODS, Pods
 from dfs.mount.feed import ChangeFeed
 from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.inode_sizes import InodeSizes
+from dfs.mount.grants import MountGrants, with_key
 from dfs.mount.handlers.attributes import AttributeRequests
 from dfs.mount.handlers.file_io import FileIo
 from dfs.mount.handlers.locks import LockRequests
@@ -37,7 +37,6 @@ from dfs.mount.remote.lease import OpenFileLease
 from dfs.mount.write_back.plan import Credentials
 from dfs.mount.write_back.rejections import Rejections
 from dfs.mount.write_back.sender import Sender
-from dfs.net.messages import KeyRights
 from dfs.net.parts import Kind
 
 _MUTATING: Final = frozenset(
@@ -109,9 +108,10 @@ class Filesystem:
         self._ctimes = client.ctimes
         self._ctimes.attach(self._nodes)
         self._contents: dict[Node, Content] = {}
-        self._feed = ChangeFeed(client, self._nodes, notify)
+        self._grants = MountGrants(client, handover, info)
+        self._feed = ChangeFeed(client, self._nodes, notify, self._grants.expire)
         self._write_back = client.write_back
-        if is_async and not info.is_append_only:
+        if is_async:
             self._enable_write_back(client, handover, info, memory_size, pods)
         metadata = ObjectMetadata(client, self._nodes, handover.calls)
         names = Names(
@@ -121,7 +121,7 @@ class Filesystem:
             self._feed.expire,
             lambda directory: self._feed.invalidate([(directory.inode, "", 0)]),
             handover,
-            info.owners,
+            self._grants,
             metadata,
             caches_absence=not has_close_to_open,
             is_spent=lambda parent, name: is_spent_journal(self._holder, parent, name),
@@ -140,7 +140,6 @@ class Filesystem:
             has_close_to_open=has_close_to_open,
             pods=pods,
             has_direct_writes=k.Feature.DIRECT_IO_ALLOW_MMAP in features,
-            is_append_only=info.is_append_only,
         )
         self._holder = DelegatingHolder(client, handover, self._files)  # before any commit, which may need its token
         self._unanswered = self._restore_handles(handover)
@@ -150,8 +149,9 @@ class Filesystem:
             if inherited is None:  # a successor does not wait for the cluster
                 self._feed.subscribe()
             self._feed.start()
+        self._grants.start(self._feed.invalidate_all, has_feed=k.Feature.HAS_EXPIRE_ONLY in features)
         self._evictor = Evictor(self._nodes, notify, cached_inodes)
-        io = FileIo(client, self._nodes, names, self._files, handover, is_append_only=info.is_append_only)
+        io = FileIo(client, self._nodes, names, self._files, handover)
         attributes = AttributeRequests(
             self._nodes, names, self._files, io, self._contents, shows_s3_metadata=shows_s3_metadata
         )
@@ -184,7 +184,9 @@ class Filesystem:
         if handover.is_unmounted:
             sender.reject_queue_before(pods.last_start_ns())
         credentials = Credentials() if info.owners is None else Credentials(is_key=True, owner=info.owners.owner)
-        self._write_back.enable(sender, self._nodes, handover.calls, credentials, memory_size)
+        self._write_back.enable(
+            sender, self._nodes, handover.calls, credentials, self._grants.writable_root, memory_size
+        )
 
     def _wrapped(self, handlers: dict[type[k.Body], Handler]) -> dict[type[k.Body], Handler]:
         """Add the caller's UID, fencing, revealing, the lease of unlinked files and the reports of rejected changes."""
@@ -285,6 +287,7 @@ class Filesystem:
     def close(self) -> None:
         """Try once to store all changes. What is left stays in the handover state, and so do the locks."""
         self._feed.close()
+        self._grants.close()
         self._locks.close()
         try:
             self._files.close()
@@ -331,19 +334,7 @@ def _describe(client: MountClient, path: str, features: k.Feature, *, is_hard: b
     if root.kind is not Kind.DIRECTORY:
         raise InvalidArgument(f"{path!r} is a file; only a directory can be mounted")
     keep_directory(client.core, root.path)
-    owners, is_append_only = None, False
-    if client.access.uses_key:
-        key = client.keys.own()
-        owners = OwnerMap.for_key(key, client.lookup(key.root))
-        is_append_only = not key.rights & KeyRights.WRITE
     status = client.cluster_status()
     is_hard = status.has_hard_mounts if is_hard is None else is_hard
-    return MountNote(
-        root,
-        status.chunk_size,
-        features.value,
-        has_inodes=True,
-        owners=owners,
-        is_append_only=is_append_only,
-        is_hard=is_hard,
-    )
+    info = MountNote(root, status.chunk_size, features.value, has_inodes=True, is_hard=is_hard)
+    return with_key(info, client, client.keys.own()) if client.access.uses_key else info

@@ -34,8 +34,8 @@ WAIT_S: Final = 30.0  # for the directory's lock
 
 def record_start(client: DfsClient, path: str, mount_id: bytes) -> None:
     """Record that a pod is about to write to the directory `path` through a mount."""
-    client.stat(path)  # `lock` would create a file in place of a deleted directory
-    if not client.keys.own().rights & KeyRights.WRITE:
+    status = client.stat(path)  # `lock` would create a file in place of a deleted directory
+    if not client.keys.own().grants.rights_at(status.path) & KeyRights.WRITE:
         return
     try:
         with suppress(ReadOnly), client.lock(path, shared=True, timeout_s=WAIT_S):  # no pod writes to a snapshot

@@ -77,7 +77,8 @@ class AttributeRequests:
             self._set_access(header, content, wanted)
         elif wanted.valid & (_OWNED | _TIMES | k.SET_ATIME):  # the access time is not stored, but it changes the ctime
             self._files.set_attributes(node, self._new(header, node, wanted))
-        if not wanted.valid and is_owner_or_root(header, self._names.owners.shown(self._names.current(node))[0]):
+        owners = self._names.grants.owners
+        if not wanted.valid and is_owner_or_root(header, owners.shown(self._names.current(node))[0]):
             # chown(-1, -1). The kernel sends the same request before a write, so it cannot be refused, and it must
             # keep the bits that the write keeps.
             self._files.drop_privileges(header, node, unless_capable=True)
@@ -113,7 +114,7 @@ class AttributeRequests:
                 mode = cleared & PERMISSIONS
         new = NewAttributes(mode=mode)
         if valid & (k.SET_UID | k.SET_GID):
-            uid, gid = self._names.owners.stored(wanted.uid, wanted.gid)
+            uid, gid = self._names.grants.owners.stored(wanted.uid, wanted.gid, lambda: self._names.current(node).gid)
             new = NewAttributes(mode, uid if valid & k.SET_UID else None, gid if valid & k.SET_GID else None)
         if valid & _TIMES:
             mtime_ns = time.time_ns() if valid & k.SET_MTIME_NOW else wanted.mtime_ns
@@ -190,7 +191,7 @@ class AttributeRequests:
         node = self._names.with_attributes(header)
         status = self._names.current(node)
         mode = status.mode
-        if mode & stat.S_ISGID and not may_keep_setgid(header, status.gid):
+        if mode & stat.S_ISGID and not may_keep_setgid(header, self._names.grants.owners.shown(status)[1]):
             mode &= ~stat.S_ISGID
         return NewAttributes(mode=None if mode == status.mode else mode & PERMISSIONS, xattrs=((acl.ACCESS, value),))
 

@@ -39,16 +39,12 @@ class FileIo:
         names: Names,
         files: OpenFiles,
         handover: HandoverState,
-        *,
-        is_append_only: bool,
     ) -> None:
-        """`is_append_only`: the access key may not change stored bytes."""
         self._client = client
         self._nodes = nodes
         self._names = names
         self._files = files
         self._handover = handover
-        self._is_append_only = is_append_only
         self.handlers: dict[type[k.Body], Handler] = {
             k.GetAttributes: self._get_attributes,
             k.Read: self._read,
@@ -111,13 +107,14 @@ class FileIo:
             file.content.drop_capability(self._names.xattrs)
         if not file.is_appending or not flags & os.O_APPEND or write_flags & k.WRITE_FROM_CACHE:
             if request == header.unique:  # else the previous daemon has checked, and may have the data
-                self._files.require_end(file.content, offset)
+                self._files.require_permitted(file.content, offset)
             file.content.end_append(header.pid)
             is_mapped = bool(write_flags & k.WRITE_FROM_CACHE)
             file.content.write(offset, data, file.draft.for_write(time.monotonic()), is_mapped=is_mapped)
             if file.is_direct:
                 note_direct_write(file.node)
         elif request == header.unique or request not in self._handover.appended:  # else the previous daemon has it
+            self._files.require_permitted(file.content)
             file.content.append(data, request, header.pid)
         file.has_written = True
         if flags & os.O_DSYNC:  # the kernel sends no FSYNC after a direct write
@@ -187,8 +184,8 @@ class FileIo:
     ) -> None:
         if layout is None:
             content.merge_before_resize(size, status)
-        self._files.require_end(content, size)
-        if not self._is_append_only or size != content.size:  # the masters would deny the new mtime alone
+        self._files.require_permitted(content, size)
+        if size != content.size or self._files.may_change(content.node):  # the masters would deny the new mtime alone
             is_resent = bool(caller.unique & k.RESENT)
             content.truncate(size, layout, draft=draft, is_immediate=is_immediate, is_resent=is_resent)
         elif is_immediate:
@@ -214,7 +211,7 @@ class FileIo:
         if not mode & KEEP_SIZE and offset + length > content.size:
             content.truncate(offset + length, draft=file.draft.for_write(time.monotonic()))
             file.node.kernel_size.written(offset, offset + length, header.pid)
-        elif not is_zeroed and not mode & PUNCH_HOLE and not self._is_append_only:
+        elif not is_zeroed and not mode & PUNCH_HOLE and self._files.may_change(file.node):
             content.set_attributes(with_mtime(NOTHING_NEW, time.time_ns()))
         return ()
 

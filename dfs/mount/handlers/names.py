@@ -19,13 +19,13 @@ from msgspec.structs import replace
 
 from dfs import errors, paths
 from dfs.client.object_metadata.portable import INACTIVE
-from dfs.mount.access_key import OwnerMap
 from dfs.mount.cache.freshness import NEVER, is_superseded
 from dfs.mount.cache.nodes import NO_ACLS, Listing, Node, Nodes
 from dfs.mount.cache.stale_retries import StaleRetries
 from dfs.mount.data.content import Content
 from dfs.mount.data.object_metadata import ObjectMetadata
 from dfs.mount.fuse import protocol as k
+from dfs.mount.grants import MountGrants
 from dfs.mount.handlers import file_handles
 from dfs.mount.handlers.stale_paths import StalePaths, directory_in
 from dfs.mount.handover.state import HandoverState
@@ -67,7 +67,7 @@ class Names:
         expire: Callable[[Node, str], None],
         invalidate: Callable[[Node], None],
         handover: HandoverState,
-        owners: OwnerMap | None,
+        grants: MountGrants,
         metadata: ObjectMetadata,
         *,
         caches_absence: bool,
@@ -85,7 +85,7 @@ class Names:
         self.retries, self.metadata = StaleRetries(handover), metadata
         self.caches_absence = caches_absence
         self.stale_paths = StalePaths(client, nodes, expire, self.retries, handover)
-        self._has_owner_map, self.owners = owners is not None, owners or OwnerMap()
+        self.grants = grants
         self.handlers: dict[type[k.Body], Handler] = {
             k.Lookup: self._lookup,
             k.MakeDirectory: self._make_directory,
@@ -131,8 +131,8 @@ class Names:
         node.acls = dict(status.xattrs) if status.xattrs else NO_ACLS
         found = attributes_of(status, node.shown_inode(status.inode) if node.salt else status.inode, node.atime_ns)
         node.kernel_size.replied(found.size, node.replied_s)
-        if self._has_owner_map:
-            uid, gid = self.owners.shown(status)
+        if self.grants.has_key:
+            uid, gid = self.grants.owners.shown(status)
             return found._replace(uid=uid, gid=gid)
         return found
 
@@ -344,6 +344,10 @@ class Names:
         asked_s = time.monotonic()
         try:
             return self._client.lookup(parent.entry_path(name)), asked_s
+        except errors.AccessDenied as error:
+            if errors.OUTSIDE not in error.details:
+                raise
+            return None, asked_s  # in an ancestor of the key's grants, where programs search for `.git` and the like
         except (errors.Conflict, *ABSENT) as error:
             if parent.id == k.ROOT and directory_in(error) is None and not self._has_root():
                 raise self.root_deleted() from None
@@ -438,7 +442,10 @@ class Names:
         """Return the owner, mode and ACLs of a new entry. A default ACL of the directory overrides the umask."""
         inheritance = Inheritance(parent.inherited_gid, parent.acls.get(acl.DEFAULT))
         mode, group, xattrs = inheritance.apply(mode, header.gid, umask)
-        return NewAttributes(mode=mode, creator=(header.uid, group), xattrs=xattrs)
+        kept = None
+        if parent.inherited_gid is None:
+            kept = self.grants.owners.kept_group(header.gid, lambda: self.current(parent).gid)
+        return NewAttributes(mode=mode, gid=kept, creator=(header.uid, group), xattrs=xattrs)
 
     def created(self, parent: Node, name: str, status: FileStatus, asked_s: float) -> tuple[bytes, Node]:
         """Return the reply and the node for an entry that this mount has created. An empty name means O_TMPFILE."""

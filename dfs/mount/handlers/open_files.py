@@ -48,6 +48,7 @@ from dfs.mount.remote.drafts import Draft
 from dfs.mount.remote.fencing import Scope, session_of
 from dfs.mount.status import GONE, NO_REVISION, GrowingStatus, Revision, revision_of
 from dfs.mount.truncation.layout import Layout
+from dfs.net.messages import KeyRights
 from dfs.net.parts import DEVICE_XATTR, PORTABLE_XATTR, FileStatus, NewAttributes
 
 COMMITTERS: Final = 4  # threads for background commits
@@ -139,12 +140,10 @@ class OpenFiles:
         has_direct_writes: bool,
         has_close_to_open: bool,
         pods: Pods,
-        is_append_only: bool = False,
     ) -> None:
         """`contents` is the table of open files, which only this class modifies. `notify` sends a notification to the
         kernel. `is_async`: fsync of a directory commits all. `has_direct_writes`: the kernel invalidates cached pages
-        on a direct write. `has_close_to_open`: every open asks the masters for the current revision.
-        `is_append_only`: the access key may not change stored bytes."""
+        on a direct write. `has_close_to_open`: every open asks the masters for the current revision."""
         self._client = client
         self.stored_time_ns = client.stored_time_ns
         self._nodes = nodes
@@ -153,7 +152,7 @@ class OpenFiles:
         self._notify = notify
         self._handover = handover
         self._is_async = is_async
-        self._is_append_only = is_append_only
+        self._grants = names.grants
         self._prefetcher = None if has_close_to_open else Prefetcher(client, nodes)
         self._has_direct_writes = has_direct_writes
         self._background = ThreadPoolExecutor(COMMITTERS, "dfs-mount-commit")
@@ -256,7 +255,7 @@ class OpenFiles:
         found, asked_s = self._names.find(parent, name, is_fresh=True)
         if found is None or not stat.S_ISREG(found.mode):
             raise self._names.retry(header, parent)
-        if not is_owner_or_root(header, self._names.owners.shown(found)[0]):
+        if not is_owner_or_root(header, self._grants.owners.shown(found)[0]):
             raise self._names.retry(header, parent)
         if self._client.write_back.has_unreported_rejection(found.inode):  # OPEN reports it
             raise self._names.retry(header, parent)
@@ -322,6 +321,8 @@ class OpenFiles:
         is_write_only, is_read_only = flags & os.O_ACCMODE == os.O_WRONLY, flags & os.O_ACCMODE == os.O_RDONLY
         if node.is_in_snapshot and not is_read_only:
             raise os_error(errno.EROFS)  # otherwise only close would fail
+        if not is_read_only and created is None:
+            self._grants.require(node, KeyRights.APPEND)
         known, layout, asked_s = created, None, time.monotonic()
         if is_created_empty := created is not None and flags & os.O_TRUNC:
             flags &= ~os.O_TRUNC
@@ -352,7 +353,7 @@ class OpenFiles:
             if open_flags & k.OPEN_KILL_SUIDGID:
                 self.drop_privileges(header, node)
             if flags & os.O_TRUNC:
-                self.require_end(content, 0)
+                self.require_permitted(content, 0)
                 secret, is_resent = draft.for_truncation(asked_s), bool(header.unique & k.RESENT)
                 content.truncate(0, layout, draft=secret, is_immediate=is_read_only, is_resent=is_resent)
                 node.kernel_size.emptied()
@@ -591,7 +592,7 @@ class OpenFiles:
             file.content.end_append(header.pid)
         else:
             file.commit(header)
-        if not self._is_append_only:  # such a key cannot set attributes
+        if self.may_change(file.node):
             self._metadata.closed(file.content)
         if file.content.user_count == 1:
             file.content.show_stored_ctime()
@@ -615,8 +616,9 @@ class OpenFiles:
             try:
                 if not self._drop_if_deleted(content):
                     content.commit()
-            except errors.QuotaExceeded:
-                if self._nodes[header.node] in content.node.lineage():  # other directories do not concern the caller
+            except errors.DfsError as error:  # a refusal in another directory does not concern the caller
+                is_refused = isinstance(error, errors.QuotaExceeded | errors.AccessDenied) or self._is_denied(content)
+                if not is_refused or self._nodes[header.node] in content.node.lineage():
                     raise
         self._client.flush()
         if self._is_async:
@@ -689,10 +691,15 @@ class OpenFiles:
             if revision == revision_of(file.content.status):
                 file.node.cached_revision = revision
 
-    def require_end(self, content: Content, offset: int) -> None:
-        """Refuse a change at `offset` that the masters would deny. Its data would stay dirty, and hide the file's."""
-        if self._is_append_only and offset < content.size:
-            raise os_error(errno.EACCES)
+    def may_change(self, node: Node) -> bool:
+        """Return whether the access key may set the attributes of a file, and change its stored bytes."""
+        return self._grants.has(node, KeyRights.WRITE)
+
+    def require_permitted(self, content: Content, offset: int | None = None) -> None:
+        """Refuse a change at `offset`, or an append, that the masters would deny. Its data would stay dirty."""
+        if not self.may_change(content.node):
+            is_append = offset is None or offset >= content.size
+            self._grants.require(content.node, KeyRights.APPEND if is_append else KeyRights.WRITE)
 
     # --- attributes -----------------------------------------------------------------------------------------
 
@@ -700,7 +707,7 @@ class OpenFiles:
         """Change the attributes of any node, in order with its other changes."""
         if (content := self._contents.get(node)) is None:
             send_attributes(self._client, self._nodes, node, new)
-        elif self._is_append_only or self._names.owners.gives_away(new):
+        elif not self.may_change(node) or self._grants.owners.gives_away(new):
             # Sent with data, a change that the key may not make would fail the commit, or be ignored.
             content.commit()
             content.update(send_attributes(self._client, self._nodes, node, new), is_own=True)
@@ -710,8 +717,10 @@ class OpenFiles:
     def set_object_metadata(self, node: Node, value: bytes | None, flags: int = 0) -> None:
         """Set the portable S3 metadata of a node, or remove it if `value` is None."""
         # The masters would refuse a value only after the file has been read.
-        if node.is_in_snapshot or (self._is_append_only and value is not None):
-            raise os_error(errno.EROFS if node.is_in_snapshot else errno.EACCES)
+        if node.is_in_snapshot:
+            raise os_error(errno.EROFS)
+        if value is not None:
+            self._grants.require(node, KeyRights.WRITE)
         content = self._contents.get(node)
         if not self._metadata.set(node, content, value, flags):
             self.set_attributes(node, NewAttributes(xattrs=((PORTABLE_XATTR, value),), xattr_flags=flags))
@@ -783,15 +792,20 @@ class OpenFiles:
         except GONE:
             try:
                 content.check_lost()  # the user has not deleted such a file, so its data is saved
+                self._grants.refresh()
             except errors.DfsError:
                 return False
-            is_deleted = not content.is_stale
+            is_deleted = not (content.is_stale or self._is_denied(content))
         except errors.DfsError:
             return False
         if is_deleted := is_deleted and content.user_count == 1:
             content.discard(errors.Conflict("the file was deleted before its changes could be committed"))
             self.abandoned.forget(content.node.inode)
         return is_deleted
+
+    def _is_denied(self, content: Content) -> bool:
+        """Return whether the key has lost its rights to a file. Without any, the masters report it as deleted."""
+        return not self._grants.has(content.node, KeyRights.APPEND)
 
     def _put_held(self, content: Content) -> None:
         self.release(content)

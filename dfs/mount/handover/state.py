@@ -20,6 +20,7 @@ from dfs.mount.fuse import protocol as k
 from dfs.mount.handover.calls import COMMIT, CallJournal
 from dfs.mount.handover.records import Record, Records, make_memory
 from dfs.mount.truncation.layout import Layout
+from dfs.net.grants import KeyGrant
 from dfs.net.lock_ranges import Lock, LockKey
 from dfs.net.messages import Delegation
 from dfs.net.parts import FileLock, FileStatus, Kind, NewAttributes
@@ -64,7 +65,7 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 class MountNote(msgspec.Struct, array_like=True):
-    """What the first daemon learned from the cluster, and the features negotiated with the kernel."""
+    """What the mount has learned from the cluster, and the features negotiated with the kernel."""
 
     root: FileStatus
     chunk_size: int
@@ -72,8 +73,9 @@ class MountNote(msgspec.Struct, array_like=True):
     features: int = RELEASED_FEATURES
     has_inodes: bool = False  # always written as true, for release 0.7.0, which otherwise addresses files by path
     owners: OwnerMap | None = None  # for a mount with an access key
-    is_append_only: bool = False  # the access key lacks the write right
+    is_append_only: bool = False  # the access key has the write right nowhere
     is_hard: bool = False
+    grants: tuple[KeyGrant, ...] = ()  # of the access key; release 0.7.0 recorded none
 
 
 class Orphan(msgspec.Struct, array_like=True):
@@ -340,6 +342,7 @@ class HandoverState:
         self.calls = CallJournal(self.records, found, queue_end)
         self._lock_holder, self._lock_holder_at = b"", None if not self._found[LOCKS] else self._found[LOCKS][-1].slot
         self._owed_at: int | None = None
+        self._mount_at: int | None = None
         self.appended = {record.extra for record in self._found[APPENDED]}  # WRITE requests that were applied
 
     def latest(self, kind: int) -> Iterator[Record]:
@@ -355,11 +358,14 @@ class HandoverState:
 
     def mount_info(self) -> MountNote | None:
         """Return what the previous daemon recorded about the mount, or None in the first daemon."""
-        return next((_decode_mount(record.body) for record in self.latest(MOUNT)), None)
+        for record in self.latest(MOUNT):
+            self._mount_at = record.slot
+            return _decode_mount(record.body)
+        return None
 
     def save_mount_info(self, info: MountNote) -> None:
         """Record the mount's description. The latest record counts."""
-        self.records.put(MOUNT, 0, 0, _encode(info))
+        self._mount_at = self.replace(self._mount_at, MOUNT, 0, info)
 
     def device_number(self, current: str) -> str:
         """Return the recorded device number of the mount. If there is none yet, record `current`."""

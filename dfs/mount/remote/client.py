@@ -234,7 +234,7 @@ class MountClient:
         size, free_size = capacity // replication, room_left // replication
         inodes = status.space.inode_limit
         free_inodes = inodes - status.space.inode_count
-        with contextlib.suppress(*GONE):  # no quota is known for a released file
+        with contextlib.suppress(*GONE, errors.AccessDenied):  # a released file, or an ancestor of the key's grants
             for quota in self._quotas.effective(path):
                 if quota.stored_size:
                     limit = quota.stored_size // replication

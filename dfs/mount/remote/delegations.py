@@ -123,7 +123,6 @@ class DelegatingHolder:
         self._ordinary = OrdinaryLocks(self._holder, handover, self._discard)
         self._usage: OrderedDict[LockKey, _Usage] = OrderedDict()
         self._delegate, self._is_new, self._is_lost = bytes(new_session_id()), True, False
-        self._is_denied = False  # the access key lacks the rights for delegations
         self._thread: threading.Thread | None = None
         self._has_ended = Event()
         for slot, note in handover.delegations():
@@ -360,7 +359,6 @@ class DelegatingHolder:
             and usage.unlocks >= UNLOCKS_MIN
             and now_s - usage.unlocked_s < KEEP_S
             and now_s - usage.contended_s >= BACKOFF_S
-            and not self._is_denied
             and key.inode < SNAPSHOT_INODES
             and not self._holder.may_have_any(*key)
         )
@@ -391,8 +389,7 @@ class DelegatingHolder:
         is_new, self._is_new = self._is_new, False
         try:
             self._calls.acquire(held.note.delegate, held.note.delegation, is_new=is_new)
-        except (errors.FileLocked, errors.LimitExceeded, errors.AccessDenied) as error:
-            self._is_denied |= bool(error.details.get("right"))
+        except errors.FileLocked, errors.LimitExceeded, errors.AccessDenied:
             self._note_contention(held.key)
             self._drop(held)
         except errors.Fenced:  # the ID has expired since its last use

@@ -1,0 +1,118 @@
+"""Follows the grants of a mount's access key, which can change while it is mounted.
+
+The masters decide every request. The mount needs the grants to show owners, and to refuse data at once that the masters
+would deny only at its commit. Each change of a grant is a gap in the change feed, after which the key is fetched again.
+"""
+
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from msgspec.structs import replace
+
+from dfs.errors import AccessDenied, DfsError
+from dfs.mount.access_key import OwnerMap
+from dfs.mount.cache.nodes import Node
+from dfs.mount.handover.state import HandoverState, MountNote
+from dfs.mount.remote.client import MountClient
+from dfs.mount.status import GONE
+from dfs.net.grants import Grants, KeyGrant
+from dfs.net.messages import KeyRecord, KeyRights
+from dfs.net.parts import FileStatus
+from dfs.paths import ROOT
+from dfs.system.waits import Event
+
+POLL_S: Final = 1.0  # after a failure, and on a kernel without support for the change feed
+
+
+def with_key(info: MountNote, client: MountClient, key: KeyRecord) -> MountNote:
+    """Return the description of a mount with the owners and rights of a key."""
+    directories: list[FileStatus] = []
+    for grant in key.grants if OwnerMap.maps_directories(key) else ():
+        with suppress(AccessDenied, *GONE):
+            directories.append(client.lookup(grant.path))
+    owners, is_append_only = OwnerMap.for_key(key, directories), not key.grants.rights & KeyRights.WRITE
+    return replace(info, owners=owners, is_append_only=is_append_only, grants=tuple(key.grants))
+
+
+class MountGrants:
+    """Thread-safe. A mount with the cluster secret has all rights."""
+
+    def __init__(self, client: MountClient, handover: HandoverState, info: MountNote) -> None:
+        self._client, self._handover = client, handover
+        self.has_key = info.owners is not None
+        self._key: KeyRecord | None = None
+        self._asked_s = 0.0  # when `_key` was requested
+        self._lock, self._is_due, self._is_closed = threading.Lock(), Event(), False
+        self._on_change: Callable[[], None] = lambda: None
+        self._use(info)
+
+    def _use(self, info: MountNote) -> None:
+        rights = KeyRights.APPEND if info.is_append_only else KeyRights.APPEND | KeyRights.WRITE
+        self._info, self.owners = info, info.owners or OwnerMap()
+        self._grants = Grants(info.grants or [KeyGrant(ROOT, int(rights))], shows_ancestors=False)
+
+    def has(self, node: Node, right: KeyRights) -> bool:
+        """Return whether the key seems to have a right on a node, under one of its cached names."""
+        if not self.has_key:
+            return True
+        grants, path = self._grants, node.cached_path()
+        if (grants.rights_at(path) if path else grants.rights) & right:  # a file handle has no path
+            return True
+        return any(self.has(parent, right) for parent, _ in node.aliases)
+
+    def require(self, node: Node, right: KeyRights) -> None:
+        """Raise `AccessDenied` unless the key has a right on a node, even if it was granted a moment ago."""
+        if not self.has(node, right):
+            self.refresh()
+            if not self.has(node, right):
+                raise AccessDenied(f"the access key lacks the {right.names[0]} right on {node.shown_path!r}")
+
+    def writable_root(self, directory: Node) -> str | None:
+        """Return the outermost directory at or above another in which the key has the write right."""
+        return self._grants.root_of(directory.cached_path() or ROOT, KeyRights.WRITE) if self.has_key else ROOT
+
+    def refresh(self) -> None:
+        """Fetch the key, if the mount has one."""
+        asked_s = time.monotonic()
+        if not self.has_key or (key := self._client.keys.own()) == self._key:
+            return
+        info = with_key(self._info, self._client, key)
+        with self._lock:
+            if asked_s < self._asked_s or self._is_closed:
+                return
+            self._key, self._asked_s = key, asked_s
+            if info != self._info:
+                self._handover.save_mount_info(info)
+                self._use(info)
+                self._on_change()
+
+    def expire(self) -> None:
+        """Fetch the key in the background."""
+        self._is_due.set()
+
+    def start(self, on_change: Callable[[], None], *, has_feed: bool) -> None:
+        """Start the background thread. `on_change` must make the kernel fetch all owners again."""
+        self._on_change = on_change
+        if self.has_key:
+            threading.Thread(target=self._run, args=(has_feed,), name="dfs-mount-grants", daemon=True).start()
+
+    def close(self) -> None:
+        with self._lock:
+            self._is_closed = True
+        self._is_due.set()
+
+    def _run(self, has_feed: bool) -> None:
+        pause_s = None if has_feed else POLL_S
+        while True:
+            self._is_due.wait(pause_s)
+            self._is_due.clear()
+            if self._is_closed:
+                return
+            try:
+                self.refresh()
+                pause_s = None if has_feed else POLL_S
+            except DfsError:
+                pause_s = POLL_S
