@@ -12,9 +12,9 @@ from zlib import crc32
 from dfs.config import ClusterConfig
 from dfs.master.access.audit import AuditFile, AuditLog
 from dfs.master.access.control import AccessControl
-from dfs.master.access.grants import KeyGrants
 from dfs.master.access.key_requests import KeyRequests
 from dfs.master.access.limits import KeyLimits
+from dfs.master.access.tokens import KeyTokens
 from dfs.master.admin.administration import MasterAdmin, ServerAdministration
 from dfs.master.admin.cluster_status import ClusterStatusReporter
 from dfs.master.admin.diagnosis import Diagnosis
@@ -243,7 +243,7 @@ class Master:
             state,
             leadership,
             clock,
-            grants=KeyGrants(key, clock, config.token_lifetime_s),
+            tokens=KeyTokens(key, clock, config.token_lifetime_s),
             limits=self.key_limits,
             audit=audit,
             check_state=self.write_guard.check_key_request,

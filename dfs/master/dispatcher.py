@@ -14,6 +14,7 @@ from dfs.master.component import Component, Handler, Interceptor, KeyRead, Read
 from dfs.master.meter import MasterMeter
 from dfs.master.proposals import ReadIndexQueue
 from dfs.master.raft_state import MasterState
+from dfs.master.state.access.outline import OutlinedParts, is_outlined
 from dfs.master.state.handlers.table import MUTATIONS
 from dfs.master.state.operations.declarations import COMMANDS, OPERATIONS
 from dfs.net import messages as m
@@ -57,12 +58,20 @@ class Dispatcher:
         return self.routes.get(type(message), _refuse)(message, context)
 
     def _read_handler(self, read: Read, key_read: KeyRead | None) -> Handler:
+        def read_as_key(key_id: bytes, query: Any) -> m.Message:
+            parts = self._state.parts
+            key = parts.keys.get(key_id)
+            assert key is not None, "the request was not authorized"
+            if key_read is not None:
+                return key_read(key, query)
+            if not is_outlined(key, query, getattr(query, "path", "")):
+                return read(query)
+            with self._state.seen_as(OutlinedParts(parts, key, query, query.path)):
+                return read(query)
+
         def serve(message: m.Message, context: RequestContext) -> Awaitable[m.Message]:
-            caller, chosen = context.caller, read
-            if key_read is not None and caller.key_id:
-                key = self._state.parts.keys.get(caller.key_id)
-                assert key is not None, "the request was not admitted"
-                chosen = partial(key_read, key)
+            caller = context.caller
+            chosen = partial(read_as_key, caller.key_id) if caller.key_id else read
             return self._reads.wait(message, chosen, context.deadline, caller)
 
         return serve

@@ -25,6 +25,7 @@ state is also freed incrementally: freeing a million files in one step would tak
 
 import traceback
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from itertools import chain
 
@@ -58,7 +59,7 @@ from dfs.master.state.operations.directory_ctimes import start_directories
 from dfs.master.state.operations.request_paths import followed
 from dfs.master.state.operations.version_effects import activate_former_mirrors, keeping_versions
 from dfs.master.state.parts import TIME_MAX_MS, StateParts
-from dfs.master.state.queries.confinement import Subtree
+from dfs.master.state.queries.confinement import Reach
 from dfs.master.state.tree.key_trash import EarlyExpiry
 from dfs.net import messages as m
 from dfs.net.parts import CallId
@@ -116,6 +117,15 @@ class MasterState:
     def parts(self) -> StateParts:
         """All replicated tables. Callers must not modify them, or keep them: loading a checkpoint replaces them."""
         return self._parts
+
+    @contextmanager
+    def seen_as(self, view: StateParts) -> Iterator[None]:
+        """Make `parts` return a view of the state, for the duration of one query."""
+        parts, self._parts = self._parts, view
+        try:
+            yield
+        finally:
+            self._parts = parts
 
     # --- commands
 
@@ -330,7 +340,7 @@ def _as_key(key: m.KeyRecord, handler: Handler, parts: StateParts, found: m.Mess
         reply = handler(parts, limit_replication(parts, key, found))
     limit_copies(parts, found)
     if parts.trash.next_id > first_id:
-        parts.trash.charge(key.key_id, first_id, Subtree(parts, key.root).space_quota())
+        parts.trash.charge(key.key_id, first_id, Reach(parts, key.grants).space_quota())
     return drop_privileges(parts, key, found, reply)
 
 

@@ -11,6 +11,7 @@ from dfs.master.finishing import finished_by
 from dfs.master.leadership import Leadership
 from dfs.master.raft_state import MasterState
 from dfs.master.state.operations.declarations import COMMANDS
+from dfs.master.state.queries.confinement import EVERYTHING
 from dfs.master.state.queries.unfinished import naming_unfinished
 from dfs.net import messages as m
 from dfs.net.aio.server import AioServer, DirectFuture, FastPath, RequestContext
@@ -85,5 +86,5 @@ class MasterService:
         else:
             answer = self._dispatcher.dispatch(message, context)
         if self._state.parts.quotas and isinstance(message, m.Mutation | m.CheckPut):
-            return finished_by(answer, lambda reply: naming_unfinished(self._state.parts, reply))
+            return finished_by(answer, lambda reply: naming_unfinished(self._state.parts, reply, EVERYTHING))
         return answer

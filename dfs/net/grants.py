@@ -58,13 +58,18 @@ class Grants:
                 found.append(grant)
         return found
 
+    def below(self, path: str) -> list[KeyGrant]:
+        """Return the grants at or below a path, sorted by path."""
+        return [self._by_path[it] for it in self._sums if is_below(it, path)]
+
     def rights_at(self, path: str) -> int:
         found = self.covering(path)
         return self._sums[found[-1].path] if found else 0
 
     def rights_within(self, path: str) -> int:
         """Return the rights that the key has at a path, or somewhere below it."""
-        return reduce(or_, (grant.rights for grant in self if is_below(grant.path, path)), self.rights_at(path))
+        below = self.below(path) if self.is_ancestor(path) else ()
+        return reduce(or_, (grant.rights for grant in below), self.rights_at(path))
 
     def least_rights(self, having: int = 0) -> int:
         """Return the rights that the key has wherever it has those in `having`."""

@@ -91,7 +91,15 @@ class Admission:
         self._records = KeyShares("bytes of records", APPENDS_SIZE_MAX)
         self.gate = KeyGate(self._admit_connection)
         self._revoked: dict[bytes, _Revocation] = {}  # by key ID
-        cluster.on_reply = self._update_revoked
+        self._token_generations: dict[bytes, int] = {}  # the lowest that is valid, of keys that have lost rights
+        cluster.on_reply = self._update_keys
+
+    def _update_keys(self, reply: m.HeartbeatReply) -> None:
+        self._update_revoked(reply)
+        known, self._token_generations = self._token_generations, dict(reply.reduced)
+        # This ends their running transfers. Those in other directories continue with new tokens.
+        if reduced := {key_id for key_id, generation in reply.reduced if generation != known.get(key_id)}:
+            self.gate.close(lambda caller: caller.key_id in reduced)
 
     def _update_revoked(self, reply: m.HeartbeatReply) -> None:
         """Apply the revocations in a heartbeat reply, and close the connections of those keys.
@@ -163,8 +171,8 @@ class Admission:
         grant = check_key_token(self._key, request.token, request.handle, rule.key, self._cluster.now_ms())
         if grant.key_id != caller.key_id:
             raise TokenInvalid(f"the access token for chunk {id_text(request.handle)} belongs to another access key")
-        if grant.generation != caller.generation:  # the client has read a rotated key, and can get a new token
-            raise TokenExpired(f"the access token for chunk {id_text(request.handle)} is from before a key rotation")
+        if grant.generation < self._token_generations.get(caller.key_id, caller.generation):  # it can ask for another
+            raise TokenExpired(f"the access token for chunk {id_text(request.handle)} is from before its key changed")
         return grant
 
     def share(self, grant: Grant, request: m.Message, payload_size: int) -> contextlib.ExitStack:

@@ -136,7 +136,7 @@ class Keys(Caller):
         """Return the key with this ID, even if it is no longer valid; raise `NotFound`."""
         if len(key_id) != KEY_ID_SIZE:
             raise InvalidArgument(f"the ID of an access key must be {KEY_ID_SIZE} bytes, got {len(key_id)}")
-        return self._ask(m.GetKey(key_id), m.KeyReply).key
+        return self._ask(m.GetKey(key_id, knows_grants=True), m.KeyReply).key
 
     def own(self) -> m.KeyRecord:
         """Return the key that this client uses; raise `NotFound` if it uses the cluster secret."""

@@ -193,7 +193,9 @@ class AuditLog:
         elif isinstance(reply, m.CommitManyReply) and reply.failures:
             more["failed"] = [failure.index for failure in reply.failures]
         elif isinstance(reply, m.KeyReply):
-            more["target"] = {"key_id": reply.key.key_id.hex(), "rights": m.KeyRights(reply.key.rights).names}
+            grant = reply.key.grants.get(getattr(request, "path", reply.key.root))  # None after its removal
+            rights = m.KeyRights(0 if grant is None else grant.rights)
+            more["target"] = {"key_id": reply.key.key_id.hex(), "rights": rights.names}
         shown = [path[:TEXT_MAX].replace(INODE_MARK, "inode:", 1) for path in paths]
         self._write(caller, name, {**record, "paths": shown, "outcome": code, **more})
 

@@ -14,6 +14,7 @@ from msgspec.structs import asdict, replace
 
 from dfs.errors import (
     IN_PROGRESS,
+    OUTSIDE,
     AccessDenied,
     AuthenticationFailed,
     DfsError,
@@ -23,9 +24,9 @@ from dfs.errors import (
 )
 from dfs.master.access.audit import DENIALS, AuditLog
 from dfs.master.access.feeds import KeyFeeds
-from dfs.master.access.grants import KeyGrants
 from dfs.master.access.limits import KeyLimits
 from dfs.master.access.replies import redacted
+from dfs.master.access.tokens import KeyTokens
 from dfs.master.component import Component
 from dfs.master.finishing import finished_by
 from dfs.master.leadership import Leadership
@@ -72,7 +73,7 @@ class AccessControl:
         leadership: Leadership,
         clock: Clock,
         *,
-        grants: KeyGrants,
+        tokens: KeyTokens,
         limits: KeyLimits,
         audit: AuditLog,
         check_state: Callable[[m.Message], None],
@@ -83,7 +84,7 @@ class AccessControl:
         missing. `dispatch` serves an admitted request."""
         self._check_state, self._require_namespace = check_state, require_namespace
         self._state, self._leadership, self._clock = state, leadership, clock
-        self._grants, self._limits, self._audit, self._dispatch = grants, limits, audit, dispatch
+        self._tokens, self._limits, self._audit, self._dispatch = tokens, limits, audit, dispatch
         self._in_progress: Counter[bytes] = Counter()  # requests by key ID
         self._in_progress_count = 0  # their sum
         # The audited calls in progress, each with what it has applied: the changes of a batch, and then itself.
@@ -198,7 +199,9 @@ class AccessControl:
             admitted = self._admit(key, caller, request)
         except DfsError as error:
             refusal = m.ErrorReply.of(error)
-            return _answered(self._audited(request, context, refusal if key is None else redacted(key, refusal)))
+            return _answered(
+                self._audited(request, context, refusal if key is None else redacted(key, request, refusal))
+            )
 
         def finish(reply: m.Message) -> m.Message:
             self._in_progress[key.key_id] -= 1
@@ -207,9 +210,8 @@ class AccessControl:
                 del self._in_progress[key.key_id]
             self._limits.record(key, request, reply)
             reply = self._audited(request, context, with_denials(key, request, reply))
-            if key.rights & m.KeyRights.LIST:  # `redacted` replaces the error of a quota above the key's directory
-                reply = naming_unfinished(self._state.parts, reply)
-            return self._grants.restrict(caller, redacted(key, reply), key.expires_ms)
+            reply = naming_unfinished(self._state.parts, reply, key.grants)
+            return self._tokens.restrict(key, redacted(key, request, reply))
 
         self._expect(request)
         answer = self._dispatch(admitted, context)
@@ -227,7 +229,7 @@ class AccessControl:
         self._check_state(request)
         if (backlog := self._audit.backlog_error(request)) and _is_audited(request):
             raise backlog
-        request = self._grants.admit(caller, request)
+        request = self._tokens.admit(caller, request)
         if self._leadership.is_leader:  # the state of a follower may be stale
             self._limits.admit(key, request)
         if getattr(request, "stale_ms", 0) > KEY_STALE_MAX_MS:
@@ -275,6 +277,8 @@ class AccessControl:
     def _audited(self, request: m.Message, context: RequestContext, reply: m.Message) -> m.Message:
         if isinstance(reply, m.ErrorReply) and reply.details.get(IN_PROGRESS) == "joined":
             return reply  # the start and the result of a task are recorded
+        if isinstance(reply, m.ErrorReply) and reply.details.get(OUTSIDE) == "ancestor" and not _is_audited(request):
+            return reply  # clients then ask for each directory below
         if _is_audited(request) or (isinstance(reply, m.ErrorReply) and reply.code in DENIALS):
             applied = self._applied.pop(_identity(request), None) if isinstance(request, m.Mutation) else None
             origin = context.origin if isinstance(context, ForwardedContext) else None

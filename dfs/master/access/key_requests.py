@@ -1,7 +1,10 @@
 """The handlers of the requests about access keys, and of the change feed, of which each key has its own."""
 
+from msgspec.structs import replace
+
 from dfs.errors import NotFound
 from dfs.master.access.control import AccessControl
+from dfs.master.access.feeds import GAP
 from dfs.master.component import Component
 from dfs.master.files.recent_changes import RecentChanges
 from dfs.master.raft_state import MasterState
@@ -37,7 +40,8 @@ class KeyRequests:
             raise NotFound("this client uses the cluster secret, not an access key")
         if (key := self._state.parts.keys.get(query.key_id)) is None:
             raise NotFound(f"there is no access key with the ID {query.key_id.hex()[:64]}")
-        return m.KeyReply(key)
+        is_outdated = key.reductions and key.state is m.KeyState.ACTIVE and not query.knows_grants
+        return m.KeyReply(replace(key, state=m.KeyState.DISABLED) if is_outdated else key)
 
     @read(m.ListKeys, paths={}, rights=NODE_ONLY, is_counted=True)
     def _list_keys(self, query: m.ListKeys) -> m.Message:
@@ -51,13 +55,13 @@ class KeyRequests:
             return await self._changes.follow(message, context.deadline)
         key = self._state.parts.keys.get(context.caller.key_id)
         assert key is not None, "the request was not admitted"
-        reply = await self._access_control.feeds.follow(key.root, message, context.deadline)
-        self._access_control.valid_key(context.caller)  # it may have expired during the wait
+        reply = await self._access_control.feeds.follow(key, message, context.deadline)
+        current = self._access_control.valid_key(context.caller)  # it may have expired during the wait
         authorize_caller(self._state.parts, message, context.caller)
-        return reply
+        return reply if current.granted == key.granted else GAP
 
     @request(m.WatchInodes, paths={}, rights=on_root(LIST), is_audited=False, is_counted=False)
     async def _watch_inodes(self, message: m.WatchInodes, context: RequestContext) -> m.Message:
         if context.caller.is_node:
             return self._changes.watch(message)
-        return self._access_control.feeds.watch(self._access_control.valid_key(context.caller).root, message)
+        return self._access_control.feeds.watch(self._access_control.valid_key(context.caller), message)

@@ -16,7 +16,7 @@ from dfs.master.state.access.authorization import KEY_TAILS_MAX, authorize
 from dfs.master.state.clients.keys import KEY_SHARE, is_crowded
 from dfs.master.state.clients.sessions import WRITERS_MAX
 from dfs.master.state.commands import BeginTail
-from dfs.master.state.queries.confinement import Subtree
+from dfs.master.state.queries.confinement import Reach
 from dfs.master.state.tree.key_trash import EarlyExpiry
 from dfs.master.state.tree.tails import APPENDERS_MAX
 from dfs.net import messages as m
@@ -83,7 +83,7 @@ class KeyLimits:
         """Count what a successful request has used."""
         if isinstance(reply, m.OpenTailReply):
             self._usage[key.key_id].appended.add(reply.inode)
-        elif isinstance(reply, m.AllocateReply) and Subtree(self._state.parts, key.root).space_quota():
+        elif isinstance(reply, m.AllocateReply) and Reach(self._state.parts, key.grants).space_quota():
             self._usage[key.key_id].uncommitted_for(request).chunks.extend((chunk.handle, 0) for chunk in reply.chunks)
 
     def record_early_expiry(self, expired: EarlyExpiry) -> None:
@@ -134,16 +134,18 @@ class KeyLimits:
 
     def _check_uncommitted(self, key: m.KeyRecord, usage: _Uncommitted) -> None:
         """Keep a key from filling the disks with chunks that it never commits, which no quota would count."""
-        quota = Subtree(self._state.parts, key.root).space_quota()
+        quota = Reach(self._state.parts, key.grants).space_quota()
         self._recheck(usage, RECHECKED_MAX)
         if 0 < UNCOMMITTED_QUOTAS * quota < usage.size:
             self._recheck(usage, 16 * RECHECKED_MAX)
         if 0 < UNCOMMITTED_QUOTAS * quota < usage.size:
+            roots = key.grants.roots(m.KeyRights.APPEND)
+            named = " and ".join(map(repr, roots[:3]))
             raise QuotaExceeded(
-                f"the quota of {key.root!r} cannot hold the {size_text(usage.size)}, including replicas, of the "
+                f"the quota of {named} cannot hold the {size_text(usage.size)}, including replicas, of the "
                 f"unfinished puts of access key {key.name!r}; interrupted puts expire after {KEEP_WITHIN_S // 60} "
                 "minutes",
-                directory=key.root,
+                directory=roots[0],
             )
         if len(usage.chunks) >= KEY_ALLOCATIONS_MAX:
             raise Overloaded(f"access key {key.name!r} has {KEY_ALLOCATIONS_MAX} uncommitted chunks, its limit")

@@ -1,14 +1,16 @@
 """Remove from a reply whatever its access key may not see. Pure.
 
-dfs.master.access.grants does the same for tokens and chunk data.
+dfs.master.access.tokens does the same for tokens and chunk data.
 """
 
-from collections.abc import Callable, Mapping
-from typing import Any, Final
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
 from dfs.errors import RESERVES_QUOTA, RESTORING, UNSEALED_FILE, InternalError, Overloaded, QuotaExceeded
+from dfs.master.state.access.outline import is_outlined
+from dfs.master.state.operations.rights import LIST, READ, WRITE
 from dfs.master.state.tree.nodes import Directory
 from dfs.net import messages as m
 from dfs.net.lock_ranges import inode_for_key
@@ -26,7 +28,7 @@ from dfs.net.parts import (
     SpaceStatus,
     saturated,
 )
-from dfs.paths import ROOT, is_below, shown
+from dfs.paths import ROOT, shown
 from dfs.rules.addresses import host_of, is_loopback
 
 _QUOTA_TEXT: Final = (
@@ -34,108 +36,128 @@ _QUOTA_TEXT: Final = (
 )
 
 
-def redacted(key: m.KeyRecord, reply: m.Message) -> m.Message:
+class Viewer(NamedTuple):
+    """An access key, and the request whose reply it gets."""
+
+    key: m.KeyRecord
+    request: m.Message
+
+    def may(self, right: int, path: str) -> bool:
+        """Whether the key has a right on a path. For a deleted entry, it needs the right everywhere."""
+        return bool(right & (self.key.grants.rights_at(path) or self.key.grants.least_rights()))
+
+    def is_inside(self, path: str) -> bool:
+        return bool(self.key.grants.rights_at(path))
+
+    def in_place_of(self, hidden: str) -> str:
+        """Return the directory of the key that stands for one outside its grants."""
+        grants, path = self.key.grants, getattr(self.request, "target", getattr(self.request, "path", ROOT))
+        return grants.root_of(path) or next(iter(grants.roots(below=hidden)), self.key.root)
+
+
+def redacted(key: m.KeyRecord, request: m.Message, reply: m.Message) -> m.Message:
     """Return a reply as the key may see it. A reply without an entry in `REDACTIONS` is replaced by an error."""
     redact = REDACTIONS.get(type(reply))
     if redact is None:
         text = f"the master has no rule for what an access key may see of {type(reply).__name__}; this is a bug"
         return m.ErrorReply.of(InternalError(text))
-    return redact(key, reply)
+    return redact(Viewer(key, request), reply)
 
 
-def _unchanged(_key: m.KeyRecord, reply: m.Message) -> m.Message:
+def _unchanged(_viewer: Viewer, reply: m.Message) -> m.Message:
     return reply
 
 
-def _stat(key: m.KeyRecord, reply: m.StatReply) -> m.StatReply:
-    status = _status(key, reply.status)
+def _stat(viewer: Viewer, reply: m.StatReply) -> m.StatReply:
+    status, path = _trimmed(reply.status), reply.status.path
+    if status.kind is Kind.DIRECTORY and not (viewer.may(LIST, path) or is_outlined(viewer.key, viewer.request, path)):
+        status = replace(status, size=0, stored_size=0, file_count=0, directory_count=0)
     # The size of a file under record append comes from its chunk server, which requires the read right.
-    is_open = reply.is_open and bool(key.rights & m.KeyRights.READ)
+    is_open = reply.is_open and viewer.may(READ, path)
     return reply if status is reply.status and is_open == reply.is_open else m.StatReply(status, is_open)
 
 
-def _listing(key: m.KeyRecord, reply: m.ListDirectoryReply) -> m.ListDirectoryReply:
+def _listing(_viewer: Viewer, reply: m.ListDirectoryReply) -> m.ListDirectoryReply:
     if not any(entry.xattrs for entry in reply.entries):
         return reply
-    return replace(reply, entries=tuple(_status(key, entry) for entry in reply.entries))
+    return replace(reply, entries=tuple(map(_trimmed, reply.entries)))
 
 
-def _differences(key: m.KeyRecord, reply: m.DiffDirectoriesReply) -> m.DiffDirectoriesReply:
-    found = [replace(it, old=_entry(key, it.old), new=_entry(key, it.new)) for it in reply.differences]
-    return replace(reply, differences=tuple(found), roots=tuple(_compared(key, it) for it in reply.roots))
+def _differences(viewer: Viewer, reply: m.DiffDirectoriesReply) -> m.DiffDirectoriesReply:
+    found = [replace(it, old=_entry(viewer, it.old), new=_entry(viewer, it.new)) for it in reply.differences]
+    return replace(reply, differences=tuple(found), roots=tuple(_compared(viewer, it) for it in reply.roots))
 
 
-def _past(key: m.KeyRecord, reply: m.ListPastReply) -> m.ListPastReply:
-    records = (replace(it, status=it.status and _status(key, it.status)) for it in reply.records)
+def _past(_viewer: Viewer, reply: m.ListPastReply) -> m.ListPastReply:
+    records = (replace(it, status=it.status and _trimmed(it.status)) for it in reply.records)
     return replace(reply, records=tuple(records))
 
 
-def _deletion(key: m.KeyRecord, reply: m.DeleteReply) -> m.DeleteReply:
-    if reply.kind is Kind.DIRECTORY and not key.rights & m.KeyRights.LIST:
+def _deletion(viewer: Viewer, reply: m.DeleteReply) -> m.DeleteReply:
+    if reply.kind is Kind.DIRECTORY and not viewer.key.grants.least_rights(WRITE) & LIST:
         return replace(reply, file_count=0, size=0)
     return reply
 
 
-def _compaction(_key: m.KeyRecord, reply: m.CompactReply) -> m.CompactReply:
+def _compaction(_viewer: Viewer, reply: m.CompactReply) -> m.CompactReply:
     """Count only the key's file. Copies elsewhere may have been moved with it."""
     return replace(reply, file_count=min(1, reply.file_count), conflict_count=min(1, reply.conflict_count))
 
 
-def _survey(_key: m.KeyRecord, reply: m.SurveyFilesReply) -> m.SurveyFilesReply:
+def _survey(_viewer: Viewer, reply: m.SurveyFilesReply) -> m.SurveyFilesReply:
     chunks = (replace(it, crc=0, group=it.group and replace(it.group, members=())) for it in reply.chunks)
     return replace(reply, chunks=tuple(chunks))
 
 
-def _blocker(key: m.KeyRecord, reply: m.LockReply) -> m.LockReply:
+def _blocker(viewer: Viewer, reply: m.LockReply) -> m.LockReply:
     if reply.blocker is None:
         return reply
-    if len(reply.holder) > len(key.key_id) and reply.holder.startswith(key.key_id):
-        return m.LockReply(_lock(key, reply.blocker), reply.holder[len(key.key_id) :])
-    return m.LockReply(replace(_lock(key, reply.blocker), owner=0, pid=0))
+    if len(reply.holder) > len(viewer.key.key_id) and reply.holder.startswith(viewer.key.key_id):
+        return m.LockReply(_lock(viewer, reply.blocker), reply.holder[len(viewer.key.key_id) :])
+    return m.LockReply(replace(_lock(viewer, reply.blocker), owner=0, pid=0))
 
 
-def _failures(key: m.KeyRecord, reply: m.CommitManyReply) -> m.CommitManyReply:
-    return replace(reply, failures=tuple(_failure(key, it) for it in reply.failures)) if reply.failures else reply
+def _failures(viewer: Viewer, reply: m.CommitManyReply) -> m.CommitManyReply:
+    return replace(reply, failures=tuple(_failure(viewer, it) for it in reply.failures)) if reply.failures else reply
 
 
-def _lock(key: m.KeyRecord, lock: FileLock) -> FileLock:
-    return replace(lock, inode=inode_for_key(lock.inode, key.root))
+def _lock(viewer: Viewer, lock: FileLock) -> FileLock:
+    return replace(lock, inode=inode_for_key(lock.inode, viewer.key.root))
 
 
-def _status(key: m.KeyRecord, status: FileStatus) -> FileStatus:
-    if status.kind is Kind.DIRECTORY and not key.rights & m.KeyRights.LIST.value:
-        status = replace(status, size=0, stored_size=0, file_count=0, directory_count=0)
-    if status.xattrs:
-        status = replace(status, xattrs=tuple(item for item in status.xattrs if not item[0].startswith(TRUSTED_XATTRS)))
-    return status
+def _trimmed(status: FileStatus) -> FileStatus:
+    if not status.xattrs:
+        return status
+    return replace(status, xattrs=tuple(item for item in status.xattrs if not item[0].startswith(TRUSTED_XATTRS)))
 
 
-def _entry(key: m.KeyRecord, entry: m.DiffEntry | None) -> m.DiffEntry | None:
-    return replace(entry, status=_compared(key, entry.status)) if entry and entry.status.xattrs else entry
+def _entry(viewer: Viewer, entry: m.DiffEntry | None) -> m.DiffEntry | None:
+    return replace(entry, status=_compared(viewer, entry.status)) if entry and entry.status.xattrs else entry
 
 
-def _compared(key: m.KeyRecord, status: FileStatus) -> FileStatus:
+def _compared(viewer: Viewer, status: FileStatus) -> FileStatus:
     """Without the read right, a comparison shows only the extended attributes that a listing does."""
-    if key.rights & m.KeyRights.READ:
-        return _status(key, status)
+    if viewer.key.grants.least_rights(LIST) & READ:
+        return _trimmed(status)
     return replace(status, xattrs=tuple(item for item in status.xattrs if item[0].startswith(SYSTEM_XATTRS)))
 
 
-def _quota(key: m.KeyRecord, quota: QuotaStatus) -> QuotaStatus:
+def _quota(viewer: Viewer, quota: QuotaStatus) -> QuotaStatus:
     """Present a quota above the key's directory as a quota of that directory, with only the room that is left."""
-    if is_below(quota.path, key.root):
+    if viewer.is_inside(quota.path):
         return quota
     names, names_used = _room(quota.names, quota.names_used)
     size, size_used = _room(quota.stored_size, quota.stored_size_used)
-    return QuotaStatus(key.root, names, size, names_used, size_used)
+    return QuotaStatus(viewer.in_place_of(quota.path), names, size, names_used, size_used)
 
 
-def _versioning(key: m.KeyRecord, status: m.VersioningStatus) -> m.VersioningStatus:
+def _versioning(viewer: Viewer, status: m.VersioningStatus) -> m.VersioningStatus:
     """Present a versioned directory above the key's as that directory, and hide a usage that the key cannot list."""
-    is_inside = is_below(status.path, key.root)
-    if is_inside and key.rights & m.KeyRights.LIST:
+    is_inside = viewer.is_inside(status.path)
+    if is_inside and viewer.may(LIST, status.path):
         return status
-    reduced = m.VersioningStatus(status.path if is_inside else key.root, status.settings, status.is_mirrored)
+    path = status.path if is_inside else viewer.in_place_of(status.path)
+    reduced = m.VersioningStatus(path, status.settings, status.is_mirrored)
     return replace(reduced, allow_compliance_days=status.allow_compliance_days)
 
 
@@ -146,12 +168,13 @@ def _room(limit: int, used: int) -> tuple[int, int]:
     return (limit - used, 0) if used < limit else (1, 1)
 
 
-def _error(key: m.KeyRecord, reply: m.ErrorReply) -> m.ErrorReply:
+def _error(viewer: Viewer, reply: m.ErrorReply) -> m.ErrorReply:
     """Replace the errors that can name an ancestor of the key's directory, or another name of a linked file."""
     details = reply.details
-    if reply.code == QuotaExceeded.code and not is_below(details.get("directory", ROOT), key.root):
-        return m.ErrorReply(reply.code, _QUOTA_TEXT.format(shown(key.root)), {"directory": key.root})
-    if UNSEALED_FILE in details and not is_below(details[UNSEALED_FILE], key.root):
+    if reply.code == QuotaExceeded.code and not viewer.is_inside(hidden := details.get("directory", ROOT)):
+        directory = viewer.in_place_of(hidden)
+        return m.ErrorReply(reply.code, _QUOTA_TEXT.format(shown(directory)), {"directory": directory})
+    if UNSEALED_FILE in details and not viewer.is_inside(details[UNSEALED_FILE]):
         file = "another file that reserves the remaining quota" if RESERVES_QUOTA in details else "this file"
         text = f"cannot seal the records recently appended to {file}, because its chunk servers are unavailable"
         return m.ErrorReply(reply.code, text)
@@ -160,23 +183,23 @@ def _error(key: m.KeyRecord, reply: m.ErrorReply) -> m.ErrorReply:
     return reply
 
 
-def _failure(key: m.KeyRecord, failure: FileFailure) -> FileFailure:
+def _failure(viewer: Viewer, failure: FileFailure) -> FileFailure:
     """Do the same for one file of a batch. If its failure does not tell which path the text names, it is replaced."""
-    if failure.code == QuotaExceeded.code and not is_below(failure.directory or ROOT, key.root):
+    if failure.code == QuotaExceeded.code and not viewer.is_inside(failure.directory or ROOT):
         return FileFailure(failure.index, failure.code, _QUOTA_TEXT.format("this file"))
     if failure.code == Overloaded.code:
         return replace(failure, text="the masters are busy with this file; try again in a moment")
     return failure
 
 
-def _trash(key: m.KeyRecord, reply: m.ListTrashReply) -> m.Message:
+def _trash(viewer: Viewer, reply: m.ListTrashReply) -> m.Message:
     """Hide the names of other keys."""
-    entries = tuple(entry if entry.key == key.name else replace(entry, key=None) for entry in reply.entries)
+    entries = tuple(entry if entry.key == viewer.key.name else replace(entry, key=None) for entry in reply.entries)
     return replace(reply, entries=entries)
 
 
 # Every reply that an access key can get. A subclass needs its own entry.
-REDACTIONS: Final[Mapping[type[m.Message], Callable[[m.KeyRecord, Any], m.Message]]] = {
+REDACTIONS: Final[Mapping[type[m.Message], Callable[[Viewer, Any], m.Message]]] = {
     m.CommitFilesReply: _failures,
     m.CommitManyReply: _failures,
     m.CompactReply: _compaction,
@@ -184,17 +207,19 @@ REDACTIONS: Final[Mapping[type[m.Message], Callable[[m.KeyRecord, Any], m.Messag
     m.DeleteVersionsReply: _failures,
     m.DiffDirectoriesReply: _differences,
     m.ErrorReply: _error,
-    m.FollowTurnsReply: lambda key, reply: m.FollowTurnsReply(tuple(_lock(key, it) for it in reply.ready)),
+    m.FollowTurnsReply: lambda viewer, reply: m.FollowTurnsReply(tuple(_lock(viewer, it) for it in reply.ready)),
     m.ListDirectoryReply: _listing,
-    m.ListLocksReply: lambda key, reply: m.ListLocksReply(tuple(_lock(key, it) for it in reply.locks)),
+    m.ListLocksReply: lambda viewer, reply: m.ListLocksReply(tuple(_lock(viewer, it) for it in reply.locks)),
     m.ListPastReply: _past,
-    m.ListQuotasReply: lambda key, reply: replace(reply, entries=tuple(_quota(key, it) for it in reply.entries)),
+    m.ListQuotasReply: lambda viewer, reply: replace(reply, entries=tuple(_quota(viewer, it) for it in reply.entries)),
     m.ListTrashReply: _trash,
-    m.ListVersioningReply: lambda key, it: replace(it, entries=tuple(_versioning(key, one) for one in it.entries)),
+    m.ListVersioningReply: lambda viewer, it: replace(
+        it, entries=tuple(_versioning(viewer, one) for one in it.entries)
+    ),
     m.LockReply: _blocker,
     m.StatReply: _stat,
     m.SurveyFilesReply: _survey,
-    # dfs.master.access.grants restricts the tokens and chunk data in these.
+    # dfs.master.access.tokens restricts the tokens and chunk data in these.
     m.AllocateReply: _unchanged,
     m.LocateManyReply: _unchanged,
     m.LocateReply: _unchanged,
@@ -228,18 +253,16 @@ REDACTIONS: Final[Mapping[type[m.Message], Callable[[m.KeyRecord, Any], m.Messag
 }
 
 
-def cluster_status(key: m.KeyRecord, root: Directory | None, status: m.GetClusterStatusReply) -> m.Message:
-    """Reduce the cluster's status to its settings, its capacity, and the usage of the key's directory."""
-    space = SpaceStatus(0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, inode_limit=status.space.inode_limit)
-    if root is not None and key.rights & m.KeyRights.LIST:
-        space = replace(
-            space,
-            file_count=root.file_count,
-            directory_count=root.directory_count,
-            live_size=saturated(root.size),
-            chunk_stored_size=saturated(root.stored_size),
-            inode_count=root.file_count + root.directory_count + 1,
-        )
+def cluster_status(key: m.KeyRecord, roots: Sequence[Directory], status: m.GetClusterStatusReply) -> m.Message:
+    """Reduce the cluster's status to its settings, its capacity, and the usage of the `roots` that the key may list."""
+    space = replace(
+        SpaceStatus(0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, inode_limit=status.space.inode_limit),
+        file_count=sum(it.file_count for it in roots),
+        directory_count=sum(it.directory_count for it in roots),
+        live_size=saturated(sum(it.size for it in roots)),
+        chunk_stored_size=saturated(sum(it.stored_size for it in roots)),
+        inode_count=sum(it.file_count + it.directory_count + 1 for it in roots),
+    )
     servers = tuple(map(_server, status.servers))
     topology = ProtectionStatus(
         domain_kind=status.protection.domain_kind, is_one_machine=status.protection.is_one_machine

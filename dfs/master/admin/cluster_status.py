@@ -20,7 +20,7 @@ from dfs.master.raft_state import MasterState
 from dfs.master.servers.view import ClusterView, Liveness, ServerView, replaced_servers
 from dfs.master.state.operations.declarations import read
 from dfs.master.state.operations.rights import EVERY_KEY
-from dfs.master.state.queries.confinement import Subtree
+from dfs.master.state.queries.confinement import Reach
 from dfs.master.state.queries.limits import reached_limits
 from dfs.master.state.queries.rejections import current_rejections
 from dfs.master.state.queries.space import tallied_space
@@ -65,7 +65,8 @@ class ClusterStatusReporter:
         return self.current()
 
     def _get_status_for_key(self, key: m.KeyRecord, _query: m.GetClusterStatus) -> m.Message:
-        return cluster_status(key, Subtree(self._state.parts, key.root).directory(), self.current())
+        listable = map(Reach(self._state.parts, key.grants).directory, key.grants.roots(m.KeyRights.LIST))
+        return cluster_status(key, [it for it in listable if it is not None], self.current())
 
     def current(self) -> m.GetClusterStatusReply:
         """Return this master's current view of the cluster. It is only meaningful on the leader."""

@@ -5,7 +5,7 @@ from dfs.master.files.chunk_locator import ChunkLocator
 from dfs.master.leadership import Leadership
 from dfs.master.state.operations.declarations import read, request
 from dfs.master.state.operations.lookups import LISTED, LITERAL, follow
-from dfs.master.state.operations.rights import APPEND, LIST, READ, Need, Rights, on_path, on_root
+from dfs.master.state.operations.rights import APPEND, LIST, READ, Need, Rights, on_path, on_root, to_read_tree
 from dfs.net import messages as m
 from dfs.net.aio.server import RequestContext
 
@@ -26,7 +26,7 @@ class ChunkRequests:
     def _locate(self, query: m.Locate) -> m.Message:
         return self._locator.locate(query, has_heartbeats=self._leadership.is_leader)
 
-    @read(m.LocateMany, paths={"path": LISTED}, rights=on_path(READ | LIST), is_counted=True)
+    @read(m.LocateMany, paths={"path": LISTED}, rights=to_read_tree(READ | LIST), is_counted=True)
     def _locate_many(self, query: m.LocateMany) -> m.Message:
         return self._locator.locate_many(query, has_heartbeats=self._leadership.is_leader)
 

@@ -1,6 +1,6 @@
 """When the leader recalls directory delegations, and when it refuses new ones. This is soft state."""
 
-from typing import Final
+from typing import Any, Final
 
 from dfs.errors import Conflict, NotEnoughServers
 from dfs.master.component import Component, Handler, Interceptor
@@ -18,6 +18,7 @@ from dfs.rules.ids import ID_SIZE
 
 CONTESTED_S: Final = 2.0  # a path that a request has waited for is not delegated for this long, so its retry succeeds
 CONTESTED_MAX: Final = 1000  # paths; the oldest is forgotten
+_KEY_CHANGES: Final = (m.RevokeKey, m.RotateKey, m.SetGrant, m.RemoveGrant)
 
 
 class DelegationPolicy:
@@ -35,7 +36,7 @@ class DelegationPolicy:
         return Component(
             interceptors=[
                 Interceptor((m.AcquireDirectory,), lambda _: True, self._admit),
-                Interceptor((m.RevokeKey, m.RotateKey), self._has_delegations, self._before_key_change),
+                Interceptor(_KEY_CHANGES, self._has_delegations, self._before_key_change),
             ],
             tasks=[self],
         )
@@ -84,14 +85,13 @@ class DelegationPolicy:
             return False
         return True
 
-    async def _before_key_change(
-        self, message: m.RevokeKey | m.RotateKey, context: RequestContext, serve: Handler
-    ) -> m.Message:
+    async def _before_key_change(self, message: Any, context: RequestContext, serve: Handler) -> m.Message:
         """Give the mounts of a key a moment to write back. They must not be able to delay the change for longer."""
         parts = self._state.parts
         if self._leadership.is_leader and context.caller.is_node and parts.keys.has_name(message.name):
             key = parts.keys.named(message.name)
-            self._contest(key.root)
+            for root in key.grants.roots():
+                self._contest(root)
             own = [delegate for delegate in parts.delegates.holders.values() if delegate[:-ID_SIZE] == key.key_id]
             await self._recalls.await_directories(own, context.deadline)
         return await serve(message, context)

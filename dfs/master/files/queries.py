@@ -13,8 +13,19 @@ from dfs.master.state.handlers.put_checks import check_put
 from dfs.master.state.operations import effects, identities
 from dfs.master.state.operations.declarations import read
 from dfs.master.state.operations.lookups import LISTED, LISTED_LITERAL, LITERAL, follow
-from dfs.master.state.operations.rights import ANY, LIST, READ, WRITE, Need, Rights, need_to_put, on_path, on_root
-from dfs.master.state.queries.confinement import Subtree
+from dfs.master.state.operations.rights import (
+    ANY,
+    LIST,
+    READ,
+    WRITE,
+    Need,
+    Rights,
+    need_to_put,
+    on_path,
+    on_root,
+    to_read_tree,
+)
+from dfs.master.state.queries.confinement import EVERYTHING, Reach
 from dfs.master.state.queries.differences import diff_directories, diff_file
 from dfs.master.state.queries.listings import (
     list_directories,
@@ -65,7 +76,7 @@ class NamespaceQueries:
                 m.SummarizeEdits: self._summarize_edits,
             },
             key_reads={
-                m.ListTrash: lambda key, query: Subtree(self._state.parts, key.root).list_trash(query),
+                m.ListTrash: lambda key, query: Reach(self._state.parts, key.grants).list_trash(query),
                 m.DiffDirectories: self._diff_directories_as_key,
             },
         )
@@ -73,7 +84,7 @@ class NamespaceQueries:
     @read(
         m.Stat,
         paths={"path": follow(unless="is_itself", on_deleted=True, is_shallow=True)},
-        rights=Rights(lambda it: [Need(READ if it.with_xattrs else ANY, it.path)]),
+        rights=Rights(lambda it: [Need(READ if it.with_xattrs else ANY, it.path)], on_ancestors=lambda _: False),
         is_counted=True,
     )
     def _stat(self, query: m.Stat) -> m.Message:
@@ -87,7 +98,9 @@ class NamespaceQueries:
     @read(
         m.ListDirectory,
         paths={"path": follow(is_shallow=True)},
-        rights=Rights(lambda it: [Need(LIST | READ if it.with_xattrs else LIST, it.path)]),
+        rights=Rights(
+            lambda it: [Need(LIST | READ if it.with_xattrs else LIST, it.path)], on_ancestors=lambda _: False
+        ),
         is_counted=True,
     )
     def _list_directory(self, query: m.ListDirectory) -> m.Message:
@@ -97,7 +110,10 @@ class NamespaceQueries:
         return self._listing(query.path, *page)
 
     @read(
-        m.ListTree, paths={"path": dataclasses.replace(LISTED, on_deleted=True)}, rights=on_path(LIST), is_counted=True
+        m.ListTree,
+        paths={"path": dataclasses.replace(LISTED, on_deleted=True)},
+        rights=to_read_tree(LIST),
+        is_counted=True,
     )
     def _list_tree(self, query: m.ListTree) -> m.Message:
         return self._listing(query.path, *list_tree(self._state.parts, query.path, query.after, query.limit))
@@ -106,11 +122,18 @@ class NamespaceQueries:
         self._state.parts.require_swept(path, (entry.path for entry in entries))
         return m.ListDirectoryReply(self._tails.with_tail_sizes(path, entries), has_more)
 
-    @read(m.ListDirectories, paths={"path": LISTED}, rights=on_path(LIST), is_counted=True)
+    @read(m.ListDirectories, paths={"path": LISTED}, rights=to_read_tree(LIST), is_counted=True)
     def _list_directories(self, query: m.ListDirectories) -> m.Message:
         return m.ListDirectoriesReply(*list_directories(self._state.parts, query.path, query.start))
 
-    @read(m.ListObjects, paths={"path": LISTED_LITERAL}, rights=on_path(LIST), is_counted=True)
+    @read(
+        m.ListObjects,
+        paths={"path": LISTED_LITERAL},
+        rights=Rights(
+            lambda it: [Need(LIST, it.path)], on_ancestors=lambda it: it.delimiter != "/" or "/" in it.prefix
+        ),
+        is_counted=True,
+    )
     def _list_objects(self, query: m.ListObjects) -> m.Message:
         page = list_objects(self._state.parts, query)
         self._state.parts.require_swept(query.path, (entry.path for entry in page.entries))
@@ -147,7 +170,7 @@ class NamespaceQueries:
     )
     def _list_trash(self, query: m.ListTrash) -> m.Message:
         if query.newest_of or query.containing:
-            return Subtree(self._state.parts, "/").list_trash(query)
+            return Reach(self._state.parts, EVERYTHING).list_trash(query)
         return m.ListTrashReply(*list_trash(self._state.parts, query.after, m.LIST_LIMIT_MAX))
 
     @read(m.ListSnapshots, paths={"path": follow(is_shallow="inner")}, rights=on_path(LIST), is_counted=True)
@@ -169,7 +192,8 @@ class NamespaceQueries:
 
     def _diff_directories_as_key(self, key: m.KeyRecord, query: m.DiffDirectories) -> m.Message:
         """Inside a versioned directory, the origin of a file can name a path that the key must not see."""
-        is_inside = self._state.parts.versioned.above(key.root) not in (None, key.root)
+        tops = (self._state.parts.versioned.above(path) for path in (query.old, query.new))
+        is_inside = any(top is not None and not key.grants.rights_at(top) & LIST for top in tops)
         return self._diff_directories(replace(query, with_versions=False) if is_inside else query)
 
     @read(

@@ -128,7 +128,7 @@ class RetainedExtents:
         key = message.path, message.version or status.version
         entry = _Retained(status, root, self._clock.monotonic() + RETAIN_S)
         self._renewable.pop(key, None)
-        if message.takes_retained and not message.version and root.count <= PAGE_MAX:  # see `KeyGrants.admit`
+        if message.takes_retained and not message.version and root.count <= PAGE_MAX:  # see `KeyTokens.admit`
             self._renewable[key] = entry
         else:
             if (known := self._retained.pop(key, None)) is not None:

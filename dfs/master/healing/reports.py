@@ -257,6 +257,7 @@ class Reports:
                 level=self._state.level,
                 clock_ms=self._clock.wall_ms(),
                 revoked=self._state.parts.keys.revocations(),
+                reduced=self._state.parts.keys.reductions(self._state.parts.calendar_ms),
                 has_groups=self._state.parts.uses_erasure,
             )
         self._view.record_links(message, self._state.parts.servers.layout, now_s)
@@ -285,6 +286,7 @@ class Reports:
             must_register=False,
             must_report=session.must_report(now_s),
             revoked=self._state.parts.keys.revocations(),
+            reduced=self._state.parts.keys.reductions(self._state.parts.calendar_ms),
             activated=self._state.parts.keys.activations(self._state.parts.calendar_ms),
             orders=self._deletions.replica_orders(server_id, session, self._healing.trims),
             copies=copies,

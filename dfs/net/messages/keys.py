@@ -70,11 +70,16 @@ class KeyRecord(Part, frozen=True, array_like=True, dict=True):
     expires_ms: int = 0  # 0: never
     owner: tuple[int, int] | None = None  # UID and GID of the entries that the key creates; None: any
     granted: tuple[KeyGrant, ...] = ()  # all grants; empty until the first `SetGrant`, which also shows ancestors
-    reductions: int = 0  # how often it has lost rights, which ends its chunk tokens
+    reductions: int = 0  # how often it has lost rights
 
     @cached_property
     def grants(self) -> Grants:
         return Grants(self.granted or [KeyGrant(self.root, self.rights)], shows_ancestors=bool(self.granted))
+
+    @property
+    def token_generation(self) -> int:
+        """The number in its chunk tokens, which increases whenever the earlier ones must end."""
+        return self.generation + self.reductions
 
     def status(self, now_ms: int) -> str:
         """Return active, expired, revoked or disabled. Only an active key is accepted."""
@@ -123,9 +128,14 @@ class RevokeKey(Mutation, frozen=True, array_like=True):
 
 @message(0x0774)
 class GetKey(Message, frozen=True, array_like=True):
-    """Return the record of the calling key. A node names any key by its ID. Reply: KeyReply."""
+    """Return the record of the calling key. A node names any key by its ID. Reply: KeyReply.
+
+    A gateway of release 0.7 keeps a key's first rights until it is rotated. Without `knows_grants`, a key that has lost
+    rights is therefore reported as disabled.
+    """
 
     key_id: bytes = b""
+    knows_grants: bool = False
 
 
 @message(0x0775)

@@ -5,27 +5,34 @@ write or truncation at or beyond the end of a file, and a new mtime for a direct
 requires that no other key gains the write right on the file through the new name.
 """
 
+from collections.abc import Iterable
 from typing import Any
 
 from msgspec.structs import replace
 
 from dfs.errors import AccessDenied, AlreadyExists
 from dfs.master.state.operations.effects import find
-from dfs.master.state.operations.rights import WRITE
+from dfs.master.state.operations.rights import APPEND, WRITE
 from dfs.master.state.parts import StateParts
 from dfs.net import messages as m
 from dfs.paths import join, shown
 from dfs.rules.upload_names import UPLOADS, id_at, id_of_part, is_in_upload, owner_of
 
 
-def without_overwrite[MessageT: m.Message](key: m.KeyRecord, request: MessageT) -> MessageT:
-    """Return a batch that replaces no file unless the key may, not even one that the same batch has created."""
-    return replace(request, overwrite=False) if _is_reduced(key, request) else request
+def without_overwrite[MessageT: m.Message](request: MessageT, held: Iterable[int]) -> MessageT:
+    """Return a batch that replaces no file unless the key may, not even one that the same batch has created.
+
+    `held` are the key's rights on each of its paths.
+    """
+    is_reduced = _overwrites(request) and not all(rights & WRITE for rights in held)
+    return replace(request, overwrite=False) if is_reduced else request
 
 
 def with_denials(key: m.KeyRecord, request: Any, reply: m.Message) -> m.Message:
     """Return a reply in which the files that failed because of `without_overwrite` are reported as denied."""
-    if not (_is_reduced(key, request) and isinstance(reply, m.CommitManyReply)):
+    if not (_overwrites(request) and isinstance(reply, m.CommitManyReply) and reply.failures):
+        return reply
+    if key.grants.least_rights(APPEND) & WRITE:
         return reply
 
     def text(index: int) -> str:
@@ -38,8 +45,8 @@ def with_denials(key: m.KeyRecord, request: Any, reply: m.Message) -> m.Message:
     return replace(reply, failures=tuple(failures))
 
 
-def _is_reduced(key: m.KeyRecord, request: m.Message) -> bool:
-    return isinstance(request, m.CommitMany) and request.overwrite and not key.rights & WRITE
+def _overwrites(request: m.Message) -> bool:
+    return isinstance(request, m.CommitMany) and request.overwrite
 
 
 def misuses_upload(parts: StateParts, key: m.KeyRecord, request: Any, path: str) -> bool:

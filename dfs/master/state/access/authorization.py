@@ -1,16 +1,17 @@
 """Authorization of the requests of access keys. Whatever the declared `rights` do not permit is denied.
 
 `authorize` runs in the same step as the read or the apply, so no rename or revocation can intervene. It changes
-nothing, and its errors do not depend on anything outside the key's directory.
+nothing, and its errors do not depend on anything outside the key's grants.
 """
 
 from collections.abc import Sequence
 from typing import Final
 
-from dfs.errors import AccessDenied, AuthenticationFailed, LimitExceeded, NotFound
+from dfs.errors import OUTSIDE, AccessDenied, AuthenticationFailed, LimitExceeded, NotFound
 from dfs.master.state import error_texts
 from dfs.master.state.access import append_only
 from dfs.master.state.access.key_attributes import restricted
+from dfs.master.state.access.outline import is_outlined
 from dfs.master.state.clients.keys import KEY_SHARE, KeyTable, is_crowded
 from dfs.master.state.commands import BeginTail
 from dfs.master.state.levels import LEVEL_EFFECTS, LEVEL_KEY_LIMITS
@@ -18,13 +19,13 @@ from dfs.master.state.operations.declarations import OPERATIONS
 from dfs.master.state.operations.request_paths import followed, takes_inode_paths
 from dfs.master.state.operations.rights import APPEND, LIST, WRITE, Attempt, Need, Rights, needs_secret
 from dfs.master.state.parts import StateParts
-from dfs.master.state.queries.confinement import OutsideRoot, Subtree
+from dfs.master.state.queries.confinement import OutsideRoot, Reach
 from dfs.master.state.queries.symlinks import follow
 from dfs.master.state.tree.tails import OPEN_TAILS_MAX
 from dfs.net import messages as m
 from dfs.net.security.caller import Caller
 from dfs.net.stamps import HISTORY_MARK
-from dfs.paths import INODE_MARK, SNAPSHOTS_MARK, is_below, shown, split, split_inode
+from dfs.paths import INODE_MARK, ROOT, SNAPSHOTS_MARK, is_in_trash, parent, shown, split, split_inode
 
 KEY_TAILS_MAX: Final = OPEN_TAILS_MAX // KEY_SHARE
 
@@ -59,28 +60,30 @@ def valid_key(keys: KeyTable, caller: Caller, now_ms: int) -> m.KeyRecord:
 
 
 def check_request(key: m.KeyRecord, request: m.Message, *, by_effect: bool = True) -> Sequence[Need]:
-    """Check a request's type, rights and literal paths, which needs no state, and return what it needs.
+    """Check a request's type and literal paths, and that the key has the rights somewhere; return what it needs.
 
-    An inode path also needs the list right: inode numbers are sequential, so trying them reveals names.
-    With `by_effect`, the lesser rights of a need pass here, and `authorize` decides.
+    This needs no state. An inode path also needs the list right: inode numbers are sequential, so trying them reveals
+    names. With `by_effect`, the lesser rights of a need pass here, and `authorize` decides.
     """
-    declared = _rights(key, request)
+    declared, grants = _rights(key, request), key.grants
     if (option := declared.node_only_flag) is not None and getattr(request, option):
         raise needs_secret(key, f"{type(request).__name__} ({option})")
     needs = declared.needs(request)
     for need in needs:
         path, rights = key.root if need.path is None else need.path, need.rights
-        if by_effect and need.lesser is not None and not need.lesser & ~key.rights:
+        if by_effect and need.lesser is not None and not need.lesser & ~grants.rights:
             rights = need.lesser
         if path.startswith(INODE_MARK) and takes_inode_paths(request):
             split_inode(path)
             rights |= LIST
         elif need.path is not None:
             split(path)
-            if not is_below(path, key.root):
-                raise _outside(key, need)
-        if missing := rights & ~key.rights:
-            raise _lacks(key, missing, path)
+            if is_outlined(key, request, path):
+                continue
+            if not grants.covering(path):
+                raise _outside(key, need, path)
+        if rights & ~grants.rights:
+            raise _lacks(key, rights, grants.rights_at(path) or grants.rights, path)
     return needs
 
 
@@ -96,87 +99,107 @@ def authorize[MessageT: m.Message](parts: StateParts, key: m.KeyRecord, request:
 
     Also raise the errors of `request_paths.followed`.
     """
-    subtree, by_effect = Subtree(parts, key.root), parts.level >= LEVEL_EFFECTS
+    reach, by_effect = Reach(parts, key.grants), parts.level >= LEVEL_EFFECTS
     if isinstance(request, BeginTail):  # the leader's command for an authorized `OpenTail`; its path is resolved
-        _require_directory(parts, subtree, key)
-        _check_new_tail(parts, subtree, key, request.path)
+        _check_new_tail(parts, reach, key, request.path)
         return request
     needs, declared = check_request(key, request, by_effect=by_effect), _rights(key, request)
-    if declared.needs_directory:
-        _require_directory(parts, subtree, key)
+    if declared.needs_directory and not any(reach.directory(grant.path) for grant in key.grants):
+        raise _missing_directory(parts, key, key.root)
     try:
         found = followed(parts, request, key)
         if isinstance(request, m.Undelete):
-            _check_undelete(parts, subtree, key, request)
+            _check_undelete(parts, reach, key, request.path, request.trash_id)
         elif isinstance(request, m.UndeleteMany):
             for entry in request.entries:
-                _check_undelete(parts, subtree, key, m.Undelete(request.call, entry.path, entry.trash_id))
+                _check_undelete(parts, reach, key, entry.path, entry.trash_id)
     except OutsideRoot as error:
-        raise _outside(key, next(need for need in needs if need.path == error.path)) from None
+        raise _outside(key, next(need for need in needs if need.path == error.path), "") from None
     left = needs if found is request else declared.needs(found)  # of a batch, only the first entries may be left
-    pairs = list(zip(needs[: len(left)], left, strict=True))
-    for need, resolved in pairs:
-        if resolved.path is not None and not subtree.contains(resolved.path):
-            raise _outside(key, need)
-        if need.path is not None and HISTORY_MARK in need.path and f"{SNAPSHOTS_MARK}/" not in need.path:
+    checks = []
+    for need, resolved in zip(needs[: len(left)], left, strict=True):
+        if need.path is None or resolved.path is None:
+            continue
+        if is_outlined(key, found, resolved.path):
+            if declared.on_ancestors and declared.on_ancestors(found):
+                _check_whole_tree(reach, key, resolved.rights, resolved.path)
+            continue
+        checks.append((need.path, resolved, resolved.path, _rights_on(parts, reach, key, need, resolved.path)))
+        if HISTORY_MARK in need.path and f"{SNAPSHOTS_MARK}/" not in need.path:
             parts.namespace.check_outside_history(need.path)  # a gateway of release 0.5 would take it for a public key
-        if resolved.is_entry and resolved.path == key.root:
-            raise _own_directory(key, need)
     scoped: MessageT = restricted(parts, key, declared.confine(parts, key, found) if declared.confine else found)
     if not by_effect:
         return scoped
-    _check_effect(parts, key, scoped, pairs)
-    return append_only.without_overwrite(key, scoped)
+    for requested, need, path, held in checks:
+        if is_in_trash(path) and not held & LIST:
+            raise _lacks(key, LIST, held, requested)
+        _check_effect(Attempt(parts, key, scoped, path), need, held, requested)
+        if need.origin is not None and key.granted:
+            _check_gain(reach, key, need.origin, path)
+    return append_only.without_overwrite(scoped, (held for *_, held in checks))
 
 
-def _require_directory(parts: StateParts, subtree: Subtree, key: m.KeyRecord) -> None:
-    if subtree.directory() is None:
-        parts.require_returned(key.root)
-        raise AccessDenied(
-            f"the directory {shown(key.root)} of access key {key.name!r} does not exist; ask the administrator",
-            path=key.root,
-        )
+def _rights_on(parts: StateParts, reach: Reach, key: m.KeyRecord, need: Need, path: str) -> int:
+    """Return the key's rights on the resolved `path` of a need; raise `AccessDenied` if it has none that could help."""
+    if not (held := reach.rights_at(path)):
+        if (root := key.grants.root_of(path)) is not None and reach.directory(root) is None:
+            raise _missing_directory(parts, key, root)
+        raise _outside(key, need, path)
+    if need.is_entry and key.grants.get(path) and (path == ROOT or not reach.rights_at(parent(path)) & WRITE):
+        raise _denied(key, need.rights, need.path or "", "a key cannot remove, rename or replace its own directory")
+    return held
 
 
-def _check_effect(parts: StateParts, key: m.KeyRecord, request: m.Message, needs: list[tuple[Need, Need]]) -> None:
-    """Deny what `check_request` has left undecided. Each need is given as requested and with its path resolved."""
-    for need, resolved in needs:
-        if need.path is None or resolved.path is None:
-            continue
-        missing = resolved.rights & ~key.rights
-        if missing and not (resolved.when and resolved.when(Attempt(parts, key, request, resolved.path))):
-            raise _lacks(key, missing, need.path)
-        is_change = resolved.rights & (APPEND | WRITE)
-        if is_change and not key.rights & WRITE and append_only.misuses_upload(parts, key, request, resolved.path):
-            raise _denied(key, WRITE, need.path, "the path leads into a multipart upload")
+def _check_effect(attempt: Attempt, need: Need, held: int, requested: str) -> None:
+    """Deny a request unless the rights `held` on its path suffice, for its type or for its effect."""
+    parts, key, request, path = attempt
+    has_lesser = need.lesser is not None and not need.lesser & ~held
+    if need.rights & ~held and not (has_lesser and need.when and need.when(attempt)):
+        raise _lacks(key, need.rights, held, requested)
+    if need.rights & (APPEND | WRITE) and not held & WRITE and append_only.misuses_upload(parts, key, request, path):
+        raise _denied(key, WRITE, requested, "the path leads into a multipart upload")
 
 
-def _check_new_tail(parts: StateParts, subtree: Subtree, key: m.KeyRecord, path: str) -> None:
-    if not subtree.contains(path):
-        raise _outside(key, Need(APPEND, path))
+def _check_whole_tree(reach: Reach, key: m.KeyRecord, rights: int, ancestor: str) -> None:
+    """Deny a recursive read of an ancestor that would silently omit a directory of the key."""
+    for path in (ancestor, *(grant.path for grant in key.grants.below(ancestor))):
+        if (held := reach.rights_at(path)) and rights & ~held:
+            raise _lacks(key, rights, held, path)
+
+
+def _check_gain(reach: Reach, key: m.KeyRecord, origin: str, target: str) -> None:
+    """Deny a new name through which the key would have more rights on an entry, or on something in it."""
+    if gained := key.grants.rights_within(target) & ~reach.rights_at(origin):
+        raise _denied(key, gained, origin, f"a move or link to {shown(target)} would give it more access")
+
+
+def _check_new_tail(parts: StateParts, reach: Reach, key: m.KeyRecord, path: str) -> None:
+    if not (held := _rights_on(parts, reach, key, Need(APPEND, path), path)) & APPEND:
+        raise _lacks(key, APPEND, held, path)
     tails = parts.tails.all() if len(parts.tails) >= KEY_TAILS_MAX else ()
-    own = sum(subtree.contains(tail.path) for tail in tails)
+    own = sum(bool(reach.rights_at(tail.path) & APPEND) for tail in tails)
     if own >= KEY_TAILS_MAX or (parts.level >= LEVEL_KEY_LIMITS and is_crowded(own, len(tails), OPEN_TAILS_MAX)):
         raise LimitExceeded(
             f"access key {key.name!r} has reached its limit of {own} files open for append; close some appenders"
         )
 
 
-def _check_undelete(parts: StateParts, subtree: Subtree, key: m.KeyRecord, request: m.Undelete) -> None:
+def _check_undelete(parts: StateParts, reach: Reach, key: m.KeyRecord, requested: str, trash_id: int) -> None:
     """Check where the path leads now. A trash entry with another path or directory does not exist for the key."""
-    path = follow(parts, request.path, is_followed=False, root=subtree.root)
-    if path == key.root:
-        raise _own_directory(key, _rights(key, request).needs(request)[0])
-    paths = request.path, path
-    trash_id = request.trash_id or parts.trash.newest_of_any(paths)
-    entry = parts.trash.get(trash_id)
-    if entry is not None and entry.inner_path(paths, parts.level) is not None and subtree.has_trash_entry(trash_id):
+    path = follow(parts, requested, is_followed=False, root=key.grants.root_of(requested) or key.root)
+    if not (held := _rights_on(parts, reach, key, Need(WRITE, requested, is_entry=True), path)) & WRITE:
+        raise _lacks(key, WRITE, held, requested)
+    paths = requested, path
+    found_id = trash_id or parts.trash.newest_of_any(paths)
+    entry = parts.trash.get(found_id)
+    is_match = entry is not None and entry.inner_path(paths, parts.level) is not None
+    if is_match and reach.has_trash_entry(found_id, WRITE):
         return
-    if request.trash_id:
-        raise NotFound(error_texts.ENTRY_NOT_IN_TRASH(path=shown(request.path), trash_id=request.trash_id))
+    if trash_id:
+        raise NotFound(error_texts.ENTRY_NOT_IN_TRASH(path=shown(requested), trash_id=trash_id))
     if entry is not None:
         parts.require_returned(path)  # a mount may have yet to send a later deletion
-        raise NotFound(error_texts.NOT_IN_TRASH(path=shown(request.path)))
+        raise NotFound(error_texts.NOT_IN_TRASH(path=shown(requested)))
 
 
 def _denied(key: m.KeyRecord, rights: int, path: str, reason: str) -> AccessDenied:
@@ -185,16 +208,24 @@ def _denied(key: m.KeyRecord, rights: int, path: str, reason: str) -> AccessDeni
     return AccessDenied(f"access key {key.name!r} {lacks} {shown(path)}: {reason}", right=",".join(names), path=path)
 
 
-def _lacks(key: m.KeyRecord, rights: int, path: str) -> AccessDenied:
-    return _denied(key, rights, path, f"its rights are {', '.join(m.KeyRights(key.rights).names)}")
+def _lacks(key: m.KeyRecord, needed: int, held: int, path: str) -> AccessDenied:
+    return _denied(key, needed & ~held, path, f"its rights are {', '.join(m.KeyRights(held).names)}")
 
 
-def _outside(key: m.KeyRecord, need: Need) -> AccessDenied:
-    return _denied(key, need.rights, need.path or "", f"the path leads outside its directory {shown(key.root)}")
+def _outside(key: m.KeyRecord, need: Need, resolved: str) -> AccessDenied:
+    if not key.granted:
+        return _denied(key, need.rights, need.path or "", f"the path leads outside its directory {shown(key.root)}")
+    is_ancestor = key.grants.is_ancestor(resolved)
+    reason = "the path only leads to its directories" if is_ancestor else "the path leads outside its directories"
+    error = _denied(key, need.rights, need.path or "", reason)
+    error.details[OUTSIDE] = "ancestor" if is_ancestor else "yes"
+    return error
 
 
-def _own_directory(key: m.KeyRecord, need: Need) -> AccessDenied:
-    return _denied(key, need.rights, need.path or "", "a key cannot remove, rename or replace its own directory")
+def _missing_directory(parts: StateParts, key: m.KeyRecord, root: str) -> AccessDenied:
+    parts.require_returned(root)
+    text = f"the directory {shown(root)} of access key {key.name!r} does not exist; ask the administrator"
+    return AccessDenied(text, path=root)
 
 
 def authorize_caller[MessageT: m.Message](parts: StateParts, message: MessageT, caller: Caller) -> MessageT:

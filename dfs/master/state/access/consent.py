@@ -12,7 +12,7 @@ from dfs.master.state.queries.version_listing import versioning_status
 from dfs.master.state.tree.nodes import Directory
 from dfs.net import messages as m
 from dfs.net.stamps import LockMode
-from dfs.paths import ROOT, is_below
+from dfs.paths import ROOT
 from dfs.rules.formatting import count_text, shell_quote
 
 CLOCK_SKEW_MAX_MS: Final = 3_600_000  # clients compute the end of a retention; S3 lets their clocks be 15 minutes off
@@ -33,7 +33,7 @@ def compliance_period(request: m.Message, now_ms: int) -> tuple[str, int] | None
 
 def require_consent(parts: StateParts, key: m.KeyRecord, request: m.Message) -> None:
     """Raise `AccessDenied` if a key's resolved request does what the administrator could not undo."""
-    if key.rights & m.KeyRights.GOVERN:
+    if key.grants.rights_at(getattr(request, "path", ROOT)) & m.KeyRights.GOVERN:
         return
     if (period := compliance_period(request, parts.calendar_ms)) is not None:
         _require_period(parts, key, *period)
@@ -65,7 +65,7 @@ def _require_period(parts: StateParts, key: m.KeyRecord, path: str, duration_ms:
     days = max(1, -((CLOCK_SKEW_MAX_MS - duration_ms) // m.DAY_MS))  # rounded up
     if days > allowed_days:
         limit = f" for more than {count_text(allowed_days, 'day')}" if allowed_days else ""
-        directory = shell_quote(root.path) if is_below(root.path, key.root) else "VERSIONED_DIRECTORY"
+        directory = shell_quote(root.path) if key.grants.rights_at(root.path) else "VERSIONED_DIRECTORY"
         raise AccessDenied(
             f"access key {key.name!r} may not lock in compliance mode{limit}; use governance mode, or ask the "
             f"administrator to run `dfs versions set {directory} --allow-compliance {days}d`",

@@ -4,7 +4,8 @@ An administrator's download or mount gives a file its stored owner, mode and ext
 not be able to plant a setuid program, a file capability or a device, or to change the content of such a program.
 It may create whiteouts, as any Linux user may: their device number is 0:0, and a key cannot set another.
 
-A key with an owner acts as that user, who is also a member of the group of each setgid directory that it writes to.
+A key with an owner acts as that user, who is also a member of the groups of its grants, and of the group of each
+setgid directory that it writes to.
 What a key without one creates belongs to the owner of its directory, because the user of a gateway or of another
 machine means nothing there. A mount knows its callers, and root's directories are common ground, so both keep the
 creator. The key gains nothing by this: it may set any owner.
@@ -89,6 +90,8 @@ def _restricted(parts: StateParts, key: m.KeyRecord, request: Any) -> NewAttribu
     if key.owner is None:
         return new
     uid, gid = key.owner
+    if new.gid is not None and new.gid in key.grants.groups:
+        gid = new.gid
     shared_gid = None if new.gid in (None, gid) else _shared_group(parts, request.path)
     if not isinstance(request, m.SetAttributes):
         new_gid = gid if shared_gid is None else shared_gid
@@ -190,14 +193,16 @@ def _restriction(parts: StateParts, key: m.KeyRecord, command: Any, target: str)
     """Return a function that gives the attributes that a node of a key's copy may have, from its own and its type.
 
     A key with an owner gives it that owner, and the group of the target's directory if that has the setgid bit. A
-    preserving copy keeps the key's own group even there.
+    preserving copy keeps the key's groups even there.
     """
     inherited_gid = parts.namespace.inheritance_at(parts.namespace.force(target)).gid
 
     @cache
     def restrict(old: Attributes, kind: type[Node]) -> Attributes:
         uid, gid = key.owner or (old.uid, old.gid)
-        if key.owner is not None and inherited_gid is not None and not (command.preserve and old.gid == gid):
+        if command.preserve and (old.gid == gid or old.gid in key.grants.groups):
+            gid = old.gid
+        elif key.owner is not None and inherited_gid is not None:
             gid = inherited_gid
         mode = old.mode & ~SET_IDS if kind is File else old.mode
         xattrs = tuple(xattr for xattr in old.xattrs if is_settable(xattr[0]))

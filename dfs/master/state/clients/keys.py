@@ -14,7 +14,8 @@ from msgspec.structs import replace
 
 from dfs.errors import LimitExceeded, NotFound
 from dfs.master.state.path_table import PathTable
-from dfs.master.state.table import UNCHANGED, Table, hex_field, require
+from dfs.master.state.reply_budget import first_page
+from dfs.master.state.table import UNCHANGED, ExportField, Table, hex_field, require
 from dfs.net.messages import KEYS_PAGE_MAX, KeyRecord, KeyState
 from dfs.net.security.access_key import GENERATION_MAX
 from dfs.rules.ids import ID_SIZE
@@ -42,7 +43,7 @@ class KeyTable:
         self._keys: dict[bytes, KeyRecord] = {}
         self._names: dict[str, bytes] = {}  # the keys that are not revoked
         self._revocations: tuple[tuple[bytes, int], ...] | None = None  # a cache
-        self.by_root = PathTable[dict[bytes, None]]()  # the IDs of all keys, including revoked ones
+        self.by_root = PathTable[dict[bytes, None]]()  # the IDs of all keys by granted path, including revoked ones
 
     def __len__(self) -> int:
         return len(self._keys)
@@ -54,7 +55,7 @@ class KeyTable:
         return self._keys.get(key_id)
 
     def covering(self, path: str) -> Iterator[KeyRecord]:
-        """Yield the keys whose directory is at or above a path."""
+        """Yield the key of each grant at or above a path."""
         return (self._keys[key_id] for root in self.by_root.paths_above(path) for key_id in self.by_root[root])
 
     def has_name(self, name: str) -> bool:
@@ -69,7 +70,7 @@ class KeyTable:
     def page(self, after: bytes) -> tuple[tuple[KeyRecord, ...], bool]:
         """Return a page of the keys whose ID sorts after `after`, and whether more follow."""
         ids = nsmallest(KEYS_PAGE_MAX + 1, (key_id for key_id in self._keys if key_id > after))
-        return tuple(self._keys[key_id] for key_id in ids[:KEYS_PAGE_MAX]), len(ids) > KEYS_PAGE_MAX
+        return first_page((self._keys[key_id] for key_id in ids), KEYS_PAGE_MAX)
 
     def require_room(self) -> None:
         if len(self._names) >= KEYS_MAX:
@@ -83,12 +84,15 @@ class KeyTable:
         elif len(self._keys) >= KEYS_MAX:
             old = self._keys.pop(next(known.key_id for known in self if known.state is KeyState.REVOKED))
         if old is not None:
-            del self.by_root[old.root][old.key_id]
-            if not self.by_root[old.root]:
-                del self.by_root[old.root]
-        if key.root not in self.by_root:
-            self.by_root[key.root] = {}
-        self._keys[key.key_id], self.by_root[key.root][key.key_id] = key, None
+            for grant in old.grants:
+                del self.by_root[grant.path][old.key_id]
+                if not self.by_root[grant.path]:
+                    del self.by_root[grant.path]
+        for grant in key.grants:
+            if grant.path not in self.by_root:
+                self.by_root[grant.path] = {}
+            self.by_root[grant.path][key.key_id] = None
+        self._keys[key.key_id] = key
         if key.state is not KeyState.REVOKED:
             self._names[key.name] = key.key_id
         self._revocations = None
@@ -119,9 +123,15 @@ class KeyTable:
 
     def activations(self, now_ms: int) -> tuple[tuple[bytes, int, int], ...]:
         """Return (key ID, generation, time) for the active keys whose revocation a chunk server may still remember."""
-        recent = takewhile(lambda key: now_ms - key.changed_ms < REVOCATIONS_KEPT_MS, reversed(self._keys.values()))
-        active = (key for key in recent if key.state is KeyState.ACTIVE and key.changed_ms != key.created_ms)
-        return tuple((key.key_id, key.generation, key.changed_ms) for key in active)
+        active = (key for key in self._recent(now_ms) if key.state is KeyState.ACTIVE)
+        return tuple((key.key_id, key.generation, key.changed_ms) for key in active if key.changed_ms != key.created_ms)
+
+    def reductions(self, now_ms: int) -> tuple[tuple[bytes, int], ...]:
+        """Return (key ID, lowest valid token generation) for the keys that may have tokens for rights they lost."""
+        return tuple((key.key_id, key.token_generation) for key in self._recent(now_ms) if key.reductions)
+
+    def _recent(self, now_ms: int) -> Iterator[KeyRecord]:
+        return takewhile(lambda key: now_ms - key.changed_ms < REVOCATIONS_KEPT_MS, reversed(self._keys.values()))
 
     def check_invariants(self) -> None:
         assert len(self._keys) <= KEYS_MAX, f"{len(self._keys)} access keys exceed the limit"
@@ -148,8 +158,12 @@ def _restore(keys: KeyTable, key: KeyRecord) -> None:
 KEYS: Final = Table[KeyTable, KeyRecord](
     piece=KeyRows,
     export_name="key",
-    export_fields={"key_id": hex_field("key_id")},
-    rows=lambda keys: ((160 + len(key.root), key) for key in keys),
+    export_fields={
+        "key_id": hex_field("key_id"),
+        "granted": ExportField("granted", is_omitted_if_empty=True),
+        "reductions": ExportField("reductions", is_omitted_if_empty=True),
+    },
+    rows=lambda keys: ((160 + len(key.root) + sum(100 + len(it.path) for it in key.granted), key) for key in keys),
     restore=_restore,
     check_invariants=KeyTable.check_invariants,
     on_restore=lambda keys, restore: keys.disable_all(restore.calendar_ms),

@@ -1,4 +1,4 @@
-"""Command handlers that create, rotate and revoke access keys.
+"""Command handlers that create, rotate and revoke access keys, and change their grants.
 
 Each handler validates first and then modifies the state, so a handler that raises `DfsError` has changed nothing.
 """
@@ -13,16 +13,20 @@ from dfs.master.state.clients.keys import FIRST_GENERATION
 from dfs.master.state.handlers.tree_commands import make_directory
 from dfs.master.state.levels import LEVEL_ENABLED_KEYS, LEVEL_VERSIONS
 from dfs.master.state.operations.declarations import Change, mutation
-from dfs.master.state.operations.lookups import follow
-from dfs.master.state.operations.rights import NODE_ONLY
+from dfs.master.state.operations.lookups import LITERAL, follow
+from dfs.master.state.operations.rights import APPEND, LIST, NODE_ONLY, READ, WRITE
 from dfs.master.state.parts import TIME_MAX_MS, StateParts
+from dfs.master.state.queries.confinement import Reach
 from dfs.master.state.tree.nodes import File
 from dfs.net import messages as m
 from dfs.net.attributes import changed, creator_of
+from dfs.net.grants import GRANT_PATHS_SIZE_MAX, GRANTS_MAX, GROUPS_MAX, KeyGrant
+from dfs.net.lock_ranges import SNAPSHOT_INODES
 from dfs.net.parts import NewAttributes
 from dfs.net.security.access_key import GENERATION_MAX, KEY_ID_SIZE, SECRET_NUMBER_MAX, check_key_name
 from dfs.paths import shown
-from dfs.rules.feature_level import LEVEL_DIRECTORY_OWNERS
+from dfs.rules.feature_level import LEVEL_DIRECTORY_OWNERS, LEVEL_GRANTS
+from dfs.rules.ids import ID_SIZE
 
 _ALL_RIGHTS: Final = sum(m.KeyRights)
 
@@ -45,8 +49,7 @@ def create_key(parts: StateParts, command: m.CreateKey) -> m.KeyReply:
         raise InvalidArgument(f"the ID of a new access key must be {KEY_ID_SIZE} random bytes")
     if command.rights & m.KeyRights.GOVERN and parts.level < LEVEL_VERSIONS:
         raise InvalidArgument(f"the govern right needs feature level {LEVEL_VERSIONS}; run `dfs admin finish-upgrade`")
-    if not 0 < command.rights <= _ALL_RIGHTS:
-        raise InvalidArgument("an access key needs one or more of the rights read, list, append and write")
+    rights = _checked_rights(command.rights)
     _check_validity(parts, command.secret_number, command.expires_ms)
     creator_of(NewAttributes(creator=command.owner or command.creator))  # validates the IDs
     if parts.keys.has_name(command.name):
@@ -55,14 +58,12 @@ def create_key(parts: StateParts, command: m.CreateKey) -> m.KeyReply:
             "frees its name"
         )
     parts.keys.require_room()
-    if isinstance(parts.namespace.locate(command.path, parents=True, with_aliases=False).node, File):
-        raise NotADirectory(f"{shown(command.path)} is a file; an access key needs a directory")
-    _make_key_directory(parts, command)
+    _make_key_directory(parts, command, command.owner)
     key = m.KeyRecord(
         command.key_id,
         command.name,
         command.path,
-        command.rights | (m.KeyRights.APPEND.value if command.rights & m.KeyRights.WRITE else 0),
+        rights,
         FIRST_GENERATION,
         command.secret_number,
         m.KeyState.ACTIVE,
@@ -74,18 +75,112 @@ def create_key(parts: StateParts, command: m.CreateKey) -> m.KeyReply:
     return _store(parts, key)
 
 
-def _make_key_directory(parts: StateParts, command: m.CreateKey) -> None:
-    """Create a missing directory. With an owner, it is private, and its new parents stay the creator's."""
-    is_missing = parts.namespace.look(command.path, parents=True).node is None
-    home_owner = command.owner if is_missing and parts.level >= LEVEL_DIRECTORY_OWNERS else None
-    creator = command.creator if home_owner else command.owner or command.creator
+def _checked_rights(rights: int) -> int:
+    if not 0 < rights <= _ALL_RIGHTS:
+        raise InvalidArgument("an access key needs one or more of the rights read, list, append and write")
+    return rights | (APPEND if rights & WRITE else 0)
+
+
+def _make_key_directory(
+    parts: StateParts, command: m.CreateKey | m.SetGrant, owner: tuple[int, int] | None, group: int | None = None
+) -> None:
+    """Create a missing directory, private to an `owner` or `group` if any. Its new parents stay the creator's."""
+    node = parts.namespace.locate(command.path, parents=True, with_aliases=False).node
+    if isinstance(node, File):
+        raise NotADirectory(f"{shown(command.path)} is a file; an access key needs a directory")
+    home_owner = owner if node is None and parts.level >= LEVEL_DIRECTORY_OWNERS else None
+    creator = command.creator if home_owner else owner or command.creator
     make_directory(parts, m.MakeDirectory(command.call, command.path, True, NewAttributes(creator=creator)))
-    if home_owner:
+    if home_owner or (node is None and group is not None):
         home = parts.namespace.force(command.path).node
         assert home is not None, "the directory was created"
         setgid = home.attributes.mode & stat.S_ISGID
-        uid, gid = home_owner
-        home.attributes = changed(home.attributes, NewAttributes(0o700 | setgid, uid, None if setgid else gid))
+        uid, gid = home_owner or (None, None)
+        private = NewAttributes(0o700 | setgid, uid, None if setgid else gid)
+        home.attributes = changed(home.attributes, private if group is None else NewAttributes(0o2770, uid, group))
+
+
+@mutation(
+    m.SetGrant,
+    since=LEVEL_GRANTS,
+    paths={"path": follow()},
+    rights=NODE_ONLY,
+    seals=False,
+    changes={"path": Change.ENTRY},
+    shares=(),
+    new_chunks=None,
+    versions={},
+    batch="at most GROUPS_MAX groups",
+    is_user_change=True,
+)
+def set_grant(parts: StateParts, command: m.SetGrant) -> m.KeyReply:
+    key, path = parts.keys.named(command.name), command.path
+    grant = KeyGrant(path, _checked_rights(command.rights), _groups(parts, key, command))
+    grants = [*({it.path: it for it in key.grants} | {path: grant}).values()]
+    if len(grants) > GRANTS_MAX or sum(len(it.path) for it in grants) > GRANT_PATHS_SIZE_MAX:
+        raise LimitExceeded(
+            f"an access key can have {GRANTS_MAX} grants, with {GRANT_PATHS_SIZE_MAX} characters in their paths; "
+            "grant a directory that contains several of them"
+        )
+    creator_of(NewAttributes(creator=command.creator))  # validates the IDs
+    _make_key_directory(parts, command, key.owner, next(iter(grant.groups), None))
+    return _store_grants(parts, key, grants)
+
+
+def _groups(parts: StateParts, key: m.KeyRecord, command: m.SetGrant) -> tuple[int, ...]:
+    if command.groups is not None:
+        if len(command.groups) > GROUPS_MAX:
+            raise LimitExceeded(f"a grant can have {GROUPS_MAX} groups, got {len(command.groups)}")
+        for gid in command.groups:
+            creator_of(NewAttributes(creator=(0, gid)))  # validates the ID
+        return tuple(dict.fromkeys(command.groups))
+    if (known := key.grants.get(command.path)) is not None:
+        return known.groups
+    node = parts.namespace.look(command.path, parents=True).node
+    return (node.attributes.gid,) if node is not None and node.attributes.mode & stat.S_ISGID else ()
+
+
+@mutation(
+    m.RemoveGrant,
+    since=LEVEL_GRANTS,
+    paths={"path": LITERAL},
+    rights=NODE_ONLY,
+    seals=False,
+    changes={},
+    shares=(),
+    new_chunks=None,
+    versions={},
+    is_user_change=True,
+)
+def remove_grant(parts: StateParts, command: m.RemoveGrant) -> m.KeyReply:
+    key = parts.keys.named(command.name)
+    if key.grants.get(command.path) is None:
+        raise NotFound(f"access key {key.name!r} has no grant for {shown(command.path)}; `dfs key ls` lists its grants")
+    if len(key.grants) == 1:
+        raise InvalidArgument(f"this is the only grant of access key {key.name!r}; end the key with `dfs key revoke`")
+    return _store_grants(parts, key, [grant for grant in key.grants if grant.path != command.path])
+
+
+def _store_grants(parts: StateParts, old: m.KeyRecord, grants: list[KeyGrant]) -> m.KeyReply:
+    key = replace(old, root=grants[0].path, rights=grants[0].rights, granted=tuple(grants))
+    if any(grant.rights & ~key.grants.rights_at(grant.path) for grant in old.grants):
+        _release_unreachable(parts, key)
+        key = replace(key, reductions=key.reductions + 1)
+    return _store(parts, replace(key, changed_ms=parts.calendar_ms))
+
+
+def _release_unreachable(parts: StateParts, key: m.KeyRecord) -> None:
+    """End the locks and delegations that a key could no longer take. Their holders are fenced, and keep the others."""
+    reach = Reach(parts, key.grants)
+    for holder in [holder for holder, _ in parts.locks.holders() if holder[:-ID_SIZE] == key.key_id]:
+        needed = {(file, APPEND if lock.is_exclusive else READ) for file, lock in parts.locks.held_by(holder)}
+        lost = {file for file, rights in needed if reach.path_of(file.inode, rights) is None}
+        for file in sorted(file for file in lost if file.inode < SNAPSHOT_INODES):  # the others have no known place
+            parts.locks.evict(file, holder)
+    for delegate in parts.delegates.values():
+        held = map(reach.rights_at, delegate.directories if delegate.id[:-ID_SIZE] == key.key_id else ())
+        if any((READ | LIST | WRITE) & ~rights for rights in held):
+            parts.delegates.revoke(delegate, parts.now_us)
 
 
 @mutation(

@@ -47,7 +47,7 @@ def appended_paths(parts: StateParts, command: m.WriteBack) -> list[str]:
     unapplied = command.changes[max(0, delegate.count - command.start) :]
     appends = (change for change in unapplied if change.action is m.Action.APPEND and change.paths)
     found = (path for change in appends for path in relocated(parts, change).paths)
-    return [path for path in found if path.startswith(paths.ROOT) and (key is None or paths.is_below(path, key.root))]
+    return [path for path in found if path.startswith(paths.ROOT) and (key is None or key.grants.rights_at(path))]
 
 
 def is_as_expected(parts: StateParts, delegate: bytes, path: str, expected: m.Expected, *, is_merged: bool) -> bool:

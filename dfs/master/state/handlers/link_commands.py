@@ -42,7 +42,7 @@ _ASIDE = "/\0exchange"  # a path that nothing has, for swapping the keys of the 
 
 def _needs_to_link(request: m.Link) -> Sequence[Need]:
     source = Need(READ | WRITE, request.source, lesser=READ | APPEND, when=effects.links_without_exposing)
-    return source, need_to_put(request.target, request.overwrite, effects.creates)
+    return source, need_to_put(request.target, request.overwrite, effects.creates)._replace(origin=request.source)
 
 
 @mutation(

@@ -32,7 +32,7 @@ from dfs.master.state.operations.declarations import COMMANDS, Handler, mutation
 from dfs.master.state.operations.rights import APPEND, WRITE, Need, Rights
 from dfs.master.state.operations.version_effects import by_handler
 from dfs.master.state.parts import StateParts
-from dfs.master.state.queries.confinement import Subtree
+from dfs.master.state.queries.confinement import Reach
 from dfs.master.state.tree.budget import Budget, work_at
 from dfs.master.state.tree.nodes import File, stored_size_of
 from dfs.net import messages as m
@@ -307,7 +307,7 @@ def _save(parts: StateParts, delegate: Delegate, call: CallId, step: _Step, exec
     """
     change, extents = step.change, step.extents
     key, seen = parts.keys.get(delegate.id[:-ID_SIZE]), change.expected[0]
-    root = paths.ROOT if key is None else key.root
+    root = paths.ROOT if key is None else key.grants.root_of(change.paths[0], WRITE) or key.grants.roots(WRITE)[0]
     path = _saved_path(parts, root, change)
     uid, gid = (key and key.owner) or (min(max(0, seen.uid), ID_MAX), min(max(0, seen.gid), ID_MAX))
     attributes = make_attributes(stat.S_IFREG | seen.mode & stat.S_IRWXU, uid, gid, parts.replication)
@@ -333,7 +333,7 @@ def _save(parts: StateParts, delegate: Delegate, call: CallId, step: _Step, exec
         file.inode = file.version = parts.namespace.allocate_id()
         trash_id = parts.namespace.add_to_trash(path, file, parts.clock_ms)
         if key is not None:
-            parts.trash.charge(key.key_id, trash_id, Subtree(parts, root).space_quota())
+            parts.trash.charge(key.key_id, trash_id, Reach(parts, key.grants).space_quota())
     return path, trash_id
 
 

@@ -14,7 +14,8 @@ def recall_for(parts: StateParts, sent: m.Message, resolved: m.Message, key: m.K
     """Raise `Overloaded` if a request could observe or disturb a mount's unsent changes."""
     delegates = parts.delegates
     if isinstance(sent, m.ListTrash | m.EmptyTrash):  # any subtree may have unsent deletions
-        parts.require_returned(ROOT if key is None else key.root)
+        for root in [ROOT] if key is None else key.grants.roots():
+            parts.require_returned(root)
     sender = (b"" if key is None else key.key_id) + getattr(getattr(sent, "call", sent), "under", b"")
     if isinstance(sent, m.Mutation) and sender in delegates:
         _recall_moved(parts, resolved, sender)
@@ -26,6 +27,8 @@ def recall_for(parts: StateParts, sent: m.Message, resolved: m.Message, key: m.K
                 found = [subtree] if _is_blocked(parts, sent, subtree, path) else []
             else:
                 found = _visible_below(delegates, sent, path, is_shallow=is_set(sent, lookup.is_shallow))
+            if key is not None and key.grants.is_ancestor(path):  # its outline shows no other subtree
+                found = [one for one in found if key.grants.rights_within(one)]
             delegates.recall([one for one in found if delegates.holders[one] != sender], path, sender)
 
 

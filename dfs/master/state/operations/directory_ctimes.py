@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 from dfs.master.state.operations.declarations import COMMANDS
 from dfs.master.state.parts import StateParts
-from dfs.master.state.queries.confinement import Subtree
+from dfs.master.state.queries.confinement import Reach
 from dfs.master.state.tree.detached import components
 from dfs.master.state.tree.nodes import Directory, node_below
 from dfs.net import messages as m
@@ -34,7 +34,7 @@ def start_directories(parts: StateParts, command: m.Mutation, key: m.KeyRecord |
         digits = requested[len(INODE_MARK) :].partition("/")[0]
         if not (digits.isascii() and digits.isdigit() and len(digits) < 20) or (inode := int(digits)) in found:
             continue
-        path = (parts.namespace if key is None else Subtree(parts, key.root)).path_of(inode)
+        path = (parts.namespace if key is None else Reach(parts, key.grants)).path_of(inode)
         if path is not None and path.startswith(ROOT):
             names = tuple(components(path))
             if isinstance(node := node_below(parts.namespace.root, names), Directory) and node.inode == inode:

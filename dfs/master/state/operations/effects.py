@@ -12,7 +12,7 @@ from dfs.master.state.tree.nodes import Directory, File, Node
 from dfs.net import messages as m
 from dfs.net.attributes import changed
 from dfs.net.parts import TIME_NOW, NewAttributes
-from dfs.paths import basename, is_below, parent, split
+from dfs.paths import basename, parent, split
 from dfs.rules.upload_names import UPLOADS, id_at, id_of_part, is_part_name, owner_of
 
 # --- creating
@@ -43,10 +43,11 @@ def commits_one_without_loss(index: int, attempt: Attempt) -> bool:
 
 def links_without_exposing(attempt: Attempt) -> bool:
     """Whether a hard link to the path lets no other key change a file that it cannot change now."""
-    parts, source = attempt.parts, place_of(attempt.parts, attempt.path)
+    parts, source, target = attempt.parts, place_of(attempt.parts, attempt.path), attempt.request.target
     return not any(
-        other.rights & WRITE and not is_below(source, other.root) and other.status(parts.calendar_ms) != "revoked"
-        for other in parts.keys.covering(attempt.request.target)
+        other.grants.rights_at(target) & ~other.grants.rights_at(source) & WRITE
+        for other in parts.keys.covering(target)
+        if other.state is not m.KeyState.REVOKED
     )
 
 
@@ -110,7 +111,7 @@ def _is_own_upload(attempt: Attempt) -> bool:
 def _prunes_only_uploads(attempt: Attempt, path: str) -> bool:
     """Whether `path` is a `.s3-uploads` below the root of its tree, and removing it cannot remove its parent too."""
     depth, root_depth = len(split(path)), attempt.request.root_depth
-    is_top = depth == root_depth + 1 or (depth > root_depth and parent(path) == attempt.key.root)
+    is_top = depth == root_depth + 1 or (depth > root_depth and attempt.key.grants.get(parent(path)) is not None)
     return basename(path) == UPLOADS and is_top
 
 

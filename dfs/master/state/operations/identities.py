@@ -9,12 +9,11 @@ from msgspec.structs import replace
 
 from dfs.errors import AccessDenied, InvalidArgument
 from dfs.master.state.levels import LEVEL_LOCK_RETENTION
-from dfs.master.state.operations.rights import needs_secret
+from dfs.master.state.operations.rights import ANY, APPEND, LIST, READ, needs_secret, needs_to_lock
 from dfs.master.state.parts import StateParts
-from dfs.master.state.queries.confinement import Subtree
+from dfs.master.state.queries.confinement import Reach
 from dfs.net import messages as m
 from dfs.net.lock_ranges import SNAPSHOT_INODES, inode_for_key
-from dfs.paths import shown
 from dfs.rules.ids import ID_SIZE
 
 
@@ -35,12 +34,13 @@ def own_lock(parts: StateParts, key: m.KeyRecord, request: Any) -> Any:
 
 def own_new_lock(parts: StateParts, key: m.KeyRecord, request: m.LockFile | m.GetLock) -> Any:
     if not _is_in_snapshot(parts, request.lock.inode):
-        _require_lockable(parts, key, request.lock.inode)
+        is_probe = isinstance(request, m.GetLock) and not request.waits
+        _require_lockable(parts, key, request.lock.inode, ANY if is_probe else needs_to_lock(request)[0].rights)
     return own_lock(parts, key, request)
 
 
 def own_new_delegation(parts: StateParts, key: m.KeyRecord, request: m.AcquireDelegation) -> Any:
-    _require_lockable(parts, key, request.delegation.inode)
+    _require_lockable(parts, key, request.delegation.inode, READ | APPEND)
     return own_delegate(parts, key, request)
 
 
@@ -49,16 +49,16 @@ def own_returned_delegation(parts: StateParts, key: m.KeyRecord, request: m.Retu
 
 
 def own_open_files(parts: StateParts, key: m.KeyRecord, request: m.KeepOpen) -> m.KeepOpen:
-    subtree = Subtree(parts, key.root)
+    reach = Reach(parts, key.grants)
     with parts.namespace.reading():
-        inodes = tuple(inode for inode in request.inodes if subtree.path_of(inode) is not None)
+        inodes = tuple(inode for inode in request.inodes if reach.path_of(inode, LIST) is not None)
     return m.KeepOpen(inodes, request.holder and _own_holder(key, request.holder))
 
 
 def own_key(_parts: StateParts, key: m.KeyRecord, request: m.GetKey) -> m.GetKey:
     if request.key_id not in (b"", key.key_id):
         raise needs_secret(key, "looking up another key")
-    return m.GetKey(key.key_id)
+    return m.GetKey(key.key_id, knows_grants=True)
 
 
 def own_creator(_parts: StateParts, key: m.KeyRecord, request: m.OpenTail) -> m.OpenTail:
@@ -73,10 +73,10 @@ def _is_in_snapshot(parts: StateParts, inode: int) -> bool:
     return inode >= SNAPSHOT_INODES and parts.level >= LEVEL_LOCK_RETENTION
 
 
-def _require_lockable(parts: StateParts, key: m.KeyRecord, inode: int) -> None:
+def _require_lockable(parts: StateParts, key: m.KeyRecord, inode: int, rights: int) -> None:
     parts.require_index()
-    if inode < 1 or Subtree(parts, key.root).path_of(inode) is None:
-        raise AccessDenied(f"access key {key.name!r} cannot lock inode {inode}: it has no name in {shown(key.root)}")
+    if inode < 1 or Reach(parts, key.grants).path_of(inode, rights) is None:
+        raise AccessDenied(f"access key {key.name!r} cannot lock inode {inode}: its grants do not permit that")
 
 
 def _own_holder(key: m.KeyRecord, holder: bytes) -> bytes:

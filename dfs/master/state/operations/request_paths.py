@@ -16,7 +16,7 @@ from dfs.master.state.operations.conflicts import recall_for
 from dfs.master.state.operations.declarations import COMMANDS, OPERATIONS
 from dfs.master.state.operations.lookups import Lookup, is_set
 from dfs.master.state.parts import StateParts
-from dfs.master.state.queries.confinement import OutsideRoot, Subtree
+from dfs.master.state.queries.confinement import OutsideRoot, Reach, place_of
 from dfs.master.state.queries.symlinks import LinkBudget, follow
 from dfs.master.state.tree.detached import is_detached
 from dfs.master.state.tree.nodes import File
@@ -34,11 +34,12 @@ def followed[MessageT: m.Message](parts: StateParts, message: MessageT, key: m.K
     """Return `message` with its paths resolved. For an access key, call `authorization.authorize` instead.
 
     Raise `LinkLoop`, `NotFound`, `Conflict` (an inode no longer exists) or `Overloaded` (a path is being restored or
-    recalled). Raise `OutsideRoot` if a symbolic link leaves the directory of `key`; an inode outside it does not exist.
+    recalled). Raise `OutsideRoot` if a symbolic link leaves the outermost grant of `key` in which its path starts, so
+    that a colleague's link cannot divert the key to its other directories. An inode outside the grants does not exist.
     A batch loses its last entries if their links are too much work. Any other request raises `LimitExceeded`.
     """
     try:
-        resolved = _resolved(parts, message, None if key is None else Subtree(parts, key.root))
+        resolved = _resolved(parts, message, None if key is None else Reach(parts, key.grants))
     except Overloaded:  # so that a batch need not be repeated for each of its paths
         parts.sweeps.want(parts.namespace, (path for path, lookup in _paths(message) if _is_deep(lookup)))
         raise
@@ -47,7 +48,7 @@ def followed[MessageT: m.Message](parts: StateParts, message: MessageT, key: m.K
     return resolved
 
 
-def _resolved[MessageT: m.Message](parts: StateParts, message: MessageT, within: Subtree | None) -> MessageT:
+def _resolved[MessageT: m.Message](parts: StateParts, message: MessageT, within: Reach | None) -> MessageT:
     if getattr(message, "root_depth", None) is not None:  # an object request follows no links and takes no inodes
         for path, lookup in _paths(message):
             split(path)
@@ -107,7 +108,7 @@ def _resolve(
     message: m.Message,
     lookup: Lookup,
     path: str,
-    within: Subtree | None,
+    within: Reach | None,
     budget: LinkBudget | None = None,
 ) -> str:
     """Resolve one path of a request. A symbolic link that is addressed directly by inode is never followed."""
@@ -116,11 +117,14 @@ def _resolve(
         path, is_bare = _from_inode(parts, message, lookup, path, within)
         if budget is not None:
             budget.spend(path.count("/"))
+        if within and not (is_bare or within.grants.covering(path) or within.grants.is_ancestor(path)):
+            raise OutsideRoot(requested)
     parts.require_settled(path, is_shallow=is_set(message, lookup.is_shallow), skips_sweeps=lookup.skips_sweeps)
     if parts.has_links and not is_bare and not (parts.namespace.has_versions and split_version(path)):
         is_followed = lookup.follows and not (lookup.unless and getattr(message, lookup.unless))
+        root = ROOT if within is None else within.grants.root_of(path)  # None for an ancestor
         try:
-            path = follow(parts, path, is_followed, ROOT if within is None else within.root, budget)
+            path = path if root is None else follow(parts, path, is_followed, root, budget)
         except OutsideRoot:
             raise OutsideRoot(requested) from None
         if parts.level >= LEVEL_INODES and is_detached(path):  # a link to `/` followed by a component with NUL
@@ -130,12 +134,12 @@ def _resolve(
 
 
 def _from_inode(
-    parts: StateParts, message: m.Message, lookup: Lookup, path: str, within: Subtree | None
+    parts: StateParts, message: m.Message, lookup: Lookup, path: str, within: Reach | None
 ) -> tuple[str, bool]:
     """Return the current path for a path that starts at an inode, and whether it names the inode itself."""
     inode, rest = split_inode(path)
     parts.require_index()
-    found = (within or parts.namespace).path_of(inode)
+    found = parts.namespace.path_of(inode) if within is None else within.known_path_of(inode)
     node = None if found is None else parts.namespace.node_at(found)
     if found is None or node is None or node.inode != inode:
         raise Conflict(f"inode {inode} no longer exists", stale="yes")
@@ -144,14 +148,14 @@ def _from_inode(
     if not is_detached(found):
         return (rest if found == ROOT and rest else found + rest), not rest
     if isinstance(message, m.ListQuotas):
-        return ROOT if within is None else within.root, True
+        return (within and within.grants.root_of(place_of(parts, found))) or ROOT, True
     if rest or not is_set(message, lookup.on_deleted):
         raise NotFound(f"inode {inode} was deleted")
     return found, True
 
 
 def _items_followed(
-    parts: StateParts, message: m.Message, lookup: Lookup, items: Sequence[str | PackedFile], within: Subtree | None
+    parts: StateParts, message: m.Message, lookup: Lookup, items: Sequence[str | PackedFile], within: Reach | None
 ) -> Iterator[str | PackedFile]:
     """Resolve several paths, or the paths of a multi-file commit."""
     declared = COMMANDS.get(type(message))

@@ -30,10 +30,11 @@ type Confine = Callable[[StateParts, m.KeyRecord, Any], Any]  # see dfs.master.s
 
 
 class Need(NamedTuple):
-    """The rights that a request needs on a path. None is the key's directory.
+    """The rights that a request needs on a path. None is any of the key's directories.
 
-    `is_entry` means that the request adds, removes or replaces the entry, which must not be the key's directory itself.
+    `is_entry` means that the request adds, removes or replaces the entry, for which its own grant is not enough.
     `lesser` are the rights that suffice instead `when` the request has a harmless effect.
+    `origin` is a path whose entry gets this path as a name. The key must gain no right on the entry by that.
     """
 
     rights: int
@@ -41,6 +42,7 @@ class Need(NamedTuple):
     is_entry: bool = False
     lesser: int | None = None
     when: Effect | None = None
+    origin: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +52,9 @@ class Rights:
     needs: Callable[[Any], Sequence[Need]]  # must cover every path of the request
     confine: Confine | None = None  # replaces or checks the lock holders, inodes, owners and key IDs in the request
     node_only_flag: str | None = None  # a flag that needs the cluster secret, because its effect is cluster-wide
-    needs_directory: bool = True  # the request is denied if the key's directory does not exist
+    needs_directory: bool = True  # the request is denied if none of the key's directories exists
+    # For a read that an ancestor answers (dfs.master.state.access.outline): whether it looks into subdirectories.
+    on_ancestors: Callable[[Any], bool] | None = None
 
 
 NODE_ONLY: Final = None  # the request needs the cluster secret
@@ -58,7 +62,7 @@ EVERY_KEY: Final = Rights(lambda _: (Need(ANY),), needs_directory=False)
 
 
 def on_root(rights: int, *, confine: Confine | None = None) -> Rights:
-    """Require rights on the key's directory, for a request that names no path."""
+    """Require rights in any of the key's directories, for a request that names no path."""
     return Rights(lambda _: (Need(rights),), confine)
 
 
@@ -67,6 +71,11 @@ def on_path(
 ) -> Rights:
     """Require rights on the `path` of the request."""
     return Rights(lambda request: (Need(rights, request.path, is_entry),), confine, node_only_flag)
+
+
+def to_read_tree(rights: int) -> Rights:
+    """Require rights for a recursive read of `path`. If that is an ancestor, every grant below must have them."""
+    return Rights(lambda request: (Need(rights, request.path),), on_ancestors=lambda _: True)
 
 
 def write_or_append(when: Effect) -> Rights:
@@ -85,7 +94,8 @@ def need_unless_upload(rights: int, path: str, when: Effect, *, is_entry: bool =
 
 
 def needs_to_move(request: m.Rename | m.Exchange) -> Sequence[Need]:
-    return Need(WRITE, request.source, is_entry=True), Need(WRITE, request.target, is_entry=True)
+    source = Need(WRITE, request.source, is_entry=True, origin=request.target if type(request) is m.Exchange else None)
+    return source, Need(WRITE, request.target, is_entry=True, origin=request.source)
 
 
 def needs_to_lock(request: m.LockFile | m.GetLock) -> Sequence[Need]:

@@ -16,6 +16,7 @@ from dfs.master.state.tree.detached import components
 from dfs.master.state.tree.file_walk import visible_in
 from dfs.master.state.tree.nodes import Directory, Node, node_below, stored_size_of
 from dfs.net import messages as m
+from dfs.net.grants import Grants
 from dfs.paths import basename, join, shown
 from dfs.rules.formatting import size_text
 from dfs.rules.partial_names import is_unfinished
@@ -26,20 +27,21 @@ LARGE_MAX: Final = 50  # large entries examined in all. With `ENTRIES_MAX`, this
 NAMED_MAX: Final = 3
 
 
-def naming_unfinished(parts: StateParts, reply: m.Message) -> m.Message:
-    """Return a reply whose quota errors name the large unfinished transfers."""
+def naming_unfinished(parts: StateParts, reply: m.Message, grants: Grants) -> m.Message:
+    """Return a reply whose quota errors name the large unfinished transfers, if `grants` can list them."""
     if isinstance(reply, m.ErrorReply) and reply.code == QuotaExceeded.code:
-        if advice := _advice(parts, reply.details.get("directory", "")):
+        if advice := _advice(parts, grants, reply.details.get("directory", "")):
             return replace(reply, text=reply.text + advice, details={**reply.details, UNFINISHED: advice})
     elif isinstance(reply, m.CommitManyReply) and reply.failures:
-        advice_for = cache(partial(_advice, parts))
+        advice_for = cache(partial(_advice, parts, grants))
         failures = (replace(failure, text=failure.text + advice_for(failure.directory)) for failure in reply.failures)
         return replace(reply, failures=tuple(failures))
     return reply
 
 
-def _advice(parts: StateParts, path: str) -> str:
-    directory = node_below(parts.namespace.root, components(path)) if path in parts.quotas else None
+def _advice(parts: StateParts, grants: Grants, path: str) -> str:
+    is_listable = path in parts.quotas and grants.rights_at(path) & m.KeyRights.LIST
+    directory = node_below(parts.namespace.root, components(path)) if is_listable else None
     if not isinstance(directory, Directory) or not parts.quotas[path].stored_size:
         return ""
     sizes = {

@@ -12,7 +12,7 @@ from dfs.client import DfsClient
 from dfs.client.parallel import Cancellation
 from dfs.client.write.upload import NO_CALL
 from dfs.errors import ChunkCorrupt, DfsError, StaleReplica, TokenInvalid
-from dfs.master.access import grants as key_grants
+from dfs.master.access import tokens as key_tokens
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel
 from dfs.net.parts import CRC_HIDDEN, LocatedExtent, NewChunk, NewExtent, PackedFile
@@ -199,8 +199,8 @@ def test_key_writes_appends_and_renews_expired_tokens(alice: DfsClient, monkeypa
     alice.write_at("/alice/file", 70_000, b"x" * 5000)
     data[70_000:75_000] = b"x" * 5000
     with monkeypatch.context() as patch:
-        sign = key_grants.sign_key_token
-        patch.setattr(key_grants, "sign_key_token", lambda *args: sign(*args[:4], 1, *args[5:]))
+        sign = key_tokens.sign_key_token
+        patch.setattr(key_tokens, "sign_key_token", lambda *args: sign(*args[:4], 1, *args[5:]))
         file = alice.open("/alice/file")  # with tokens that have expired
     with file:
         assert file.read() == data

@@ -20,7 +20,7 @@ from dfs.client.rpc import connections
 from dfs.client.write import upload
 from dfs.errors import AuthenticationFailed, NotFound, Overloaded, TokenInvalid
 from dfs.master.access import control as access_control
-from dfs.master.access import grants as key_grants
+from dfs.master.access import tokens as key_tokens
 from dfs.master.files import retained_extents
 from dfs.mount.fuse.error_numbers import error_number
 from dfs.net import messages as m
@@ -115,8 +115,8 @@ def test_key_reads_packed_files_whose_replicas_are_each_corrupt_elsewhere(
 
 
 def issue_expired_tokens(patch: pytest.MonkeyPatch) -> None:
-    sign = key_grants.sign_key_token
-    patch.setattr(key_grants, "sign_key_token", lambda *args: sign(*args[:4], 1, *args[5:]))
+    sign = key_tokens.sign_key_token
+    patch.setattr(key_tokens, "sign_key_token", lambda *args: sign(*args[:4], 1, *args[5:]))
 
 
 @pytest.mark.guarantee("A key fails over like the cluster secret")

@@ -122,7 +122,7 @@ def test_changed_or_expired_token_is_refused() -> None:
         assert not is_admitted(ALICE, request, token[:index])
     with pytest.raises(TokenExpired):
         is_admitted(ALICE, request, key_token(ALICE, handle_of(request), Operation.WRITE, ttl_ms=-1))
-    with pytest.raises(TokenExpired, match="rotation"):
+    with pytest.raises(TokenExpired, match="its key changed"):
         is_admitted(Caller(ALICE.key_id, 2), request, token)
 
 

@@ -351,7 +351,7 @@ def test_quota_above_the_directory_shows_only_the_room_left(world: World) -> Non
 )
 def test_an_error_names_no_path_outside_the_directory_whatever_its_wording(world: World, reply: m.Message) -> None:
     key = world.state.parts.keys.get(world.key("k", ROOT).caller.key_id)
-    assert b"hidden" not in m.encode(redacted(key, reply))
+    assert b"hidden" not in m.encode(redacted(key, m.Ping(), reply))
 
 
 def test_totals_need_the_list_right_and_surveys_have_no_checksums(world: World) -> None:

@@ -206,7 +206,7 @@ def test_exactly_the_replies_that_a_key_can_get_have_a_redaction() -> None:
 
 def test_reply_without_a_redaction_is_refused(world: World) -> None:
     key = world.state.parts.keys.get(world.key("k").caller.key_id)
-    reply = redacted(key, m.ListKeysReply((key,), False))
+    reply = redacted(key, m.Ping(), m.ListKeysReply((key,), False))
     assert isinstance(reply, m.ErrorReply)
     assert (reply.code, "ListKeysReply" in reply.text) == ("internal", True)
 

@@ -33,7 +33,7 @@ from dfs.runtime.clock import Clock
 _NO_HANDLE: Final = ChunkHandle(b"")
 
 
-class KeyGrants:
+class KeyTokens:
     """Checks the receipts that access keys present, and issues their tokens and receipts."""
 
     def __init__(self, key: ClusterKey, clock: Clock, token_lifetime_s: float) -> None:
@@ -67,12 +67,14 @@ class KeyGrants:
 
     # --- replies ----------------------------------------------------------------------------------------
 
-    def restrict(self, caller: Caller, reply: m.Message, key_expires_ms: int = 0) -> m.Message:
-        """Convert a reply for a node to the reply for a key. No token outlives `key_expires_ms` (0: no expiry)."""
+    def restrict(self, key: m.KeyRecord, reply: m.Message) -> m.Message:
+        """Convert a reply for a node to the reply for a key. No token outlives the key."""
         if not isinstance(reply, m.LocateReply | m.LocateManyReply | m.AllocateReply | m.OpenTailReply):
             return reply
         expires_ms = self._clock.wall_ms() + round(self._lifetime_s * 1000)
-        issuer = _Issuer(self._key, caller, min(expires_ms, key_expires_ms or expires_ms))
+        issuer = _Issuer(
+            self._key, Caller(key.key_id, key.token_generation), min(expires_ms, key.expires_ms or expires_ms)
+        )
         match reply:
             case m.LocateReply():
                 tails = tuple(issuer.tail(tail, Operation.READ_TAIL) for tail in reply.tail)
