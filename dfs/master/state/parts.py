@@ -6,7 +6,16 @@ The container also has the limits and the background work that involve several t
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 
-from dfs.errors import HasSnapshots, LimitExceeded, NotADirectory, NotFound, Overloaded, QuotaExceeded, Unsupported
+from dfs.errors import (
+    HasSnapshots,
+    InvalidArgument,
+    LimitExceeded,
+    NotADirectory,
+    NotFound,
+    Overloaded,
+    QuotaExceeded,
+    Unsupported,
+)
 from dfs.master.state import error_texts
 from dfs.master.state.clients.delegates import DELEGATES, DelegateTable
 from dfs.master.state.clients.keys import KEYS, KeyTable
@@ -72,6 +81,7 @@ from dfs.master.state.tree.trash import (
     ReleaseQueue,
     Trash,
 )
+from dfs.master.state.tree.trash_view import find_in_trash
 from dfs.master.state.tree.unlinked import RETAINED_FILES, UNLINKED, UnlinkedList
 from dfs.master.state.versions.history import Name, stamp_in
 from dfs.master.state.versions.keeper import Keeper
@@ -79,7 +89,7 @@ from dfs.master.state.versions.roots import VERSIONED_ROOTS, RootTable
 from dfs.master.state.versions.sweeps import SWEEPS, SWEPT_AHEAD, SweepQueue
 from dfs.net.parts import SIZE_TOTAL_MAX
 from dfs.net.stamps import split_version
-from dfs.paths import ROOT, SNAPSHOTS_MARK, join, shown, split
+from dfs.paths import ROOT, SNAPSHOTS_MARK, is_in_trash, join, shown, split
 from dfs.rules.feature_level import LEVEL_CONCURRENT_SWEEPS, LEVEL_PRIVATE_COPIES, LEVEL_TRASHED_DIRECTORIES
 from dfs.rules.ids import ChunkHandle
 from dfs.rules.protection import staying_servers
@@ -362,8 +372,11 @@ class StateParts:
         """False spares a command the count of what it keeps, which is at most two entries for each existing one."""
         return bool(self.quotas) or 3 * self.node_count > NODES_MAX
 
-    def find(self, path: str) -> Node:
-        """Return the node at a live, snapshot or version path, for reading only; raise an error such as `NotFound`."""
+    def find(self, path: str, *, is_browsing: bool = False) -> Node:
+        """Return the node at a live, snapshot, version or trash path, for reading only; raise an error like `NotFound`.
+
+        A directory in the trash is returned only if the caller `is_browsing`, within the limits of `find_in_trash`.
+        """
         in_snapshot = self.namespace.split_snapshot(path) if SNAPSHOTS_MARK in path else None
         if in_snapshot is None:
             try:
@@ -377,6 +390,14 @@ class StateParts:
         directory, inner = in_snapshot
         if isinstance(self.namespace.find(directory), File):
             raise NotADirectory(f"{shown(path)}: {shown(directory)} is a file; only directories have snapshots")
+        if self.namespace.has_former_directories and (inner or self.snapshots.snapshot_dir(directory) is None):
+            node = find_in_trash(self.namespace, directory, inner, path)
+            if node is not None and (is_browsing or isinstance(node, File)):
+                return node
+            if is_in_trash(path):
+                raise InvalidArgument(
+                    f"{shown(path)} is a directory in the trash; restore it first with `dfs undelete`"
+                )
         return self.snapshots.find(directory, inner, path)
 
     def _find_version(self, path: str, version_id: str) -> File:

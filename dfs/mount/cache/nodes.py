@@ -186,9 +186,14 @@ class Node:
         self.lookup_name = ""  # its name,
         self.lookup_run = 0  # and how many lookups before it were in ascending order
 
+    @property
+    def is_in_trash(self) -> bool:
+        """Whether it is at or below the trash of a directory. The change feed omits that, so nothing is cached."""
+        return self.is_in_snapshot and paths.is_in_trash(self.path)
+
     def may_be_cached(self) -> bool:
         """Return whether the kernel may cache the attributes, and so needs invalidations."""
-        return not (self.is_uncached or self.kernel_size.is_refreshing(time.monotonic()))
+        return not (self.is_uncached or self.is_in_trash or self.kernel_size.is_refreshing(time.monotonic()))
 
     def names(self) -> list[tuple[Node, str]]:
         """Return the names under which the kernel may have cached this node, oldest first."""
@@ -622,6 +627,8 @@ class Nodes:
     def _store(self, node: Node, status: FileStatus, asked_s: float) -> None:
         if self._nodes.get(node.id) is not node:  # it was forgotten, and a new node may have its ID
             return
+        if node.is_in_trash:
+            return
         cached = self._cached.pop(node.id, None)
         if cached is not None and isinstance(cached[0], GrowingStatus) and cached[0].version == status.version:
             status = growing(status)  # the tail stays open until the revision changes
@@ -640,7 +647,7 @@ class Nodes:
     def cache_listing(self, directory: Node, listing: Listing, changes: int) -> None:
         """Cache a listing, unless `directory.changes` has advanced from `changes` since it was requested."""
         with self._lock:
-            if directory.changes != changes:
+            if directory.changes != changes or directory.is_in_trash:
                 return
             if (interest := self.freshness.interest) is not None:
                 interest.add_all(listing.inodes(), listing.asked_s)
@@ -722,7 +729,7 @@ class Nodes:
     def add_absent(self, directory: Node, name: str, asked_s: float) -> bool:
         """Record a negative lookup. Return whether the kernel may cache it until it is invalidated."""
         with self._lock:
-            if not self.freshness.is_tracked(asked_s, directory):
+            if not self.freshness.is_tracked(asked_s, directory) or directory.is_in_trash or name == paths.SNAPSHOTS:
                 return False
             if len(directory.absent) >= ABSENT_MAX or directory.absent is _NO_NAMES:
                 return False

@@ -99,7 +99,7 @@ class OpenDirectories:
             self._names.stale_paths.check(header, node, now_s)
         handle, note = self._handover.new_handle(), HandleNote(node.id)
         self._directories[handle] = _OpenDirectory(node, self._handover.save_handle(handle, header.unique, note))
-        if not (self._names.caches_absence and self._nodes.freshness.is_tracked(now_s)):
+        if node.is_in_trash or not (self._names.caches_absence and self._nodes.freshness.is_tracked(now_s)):
             return (k.opened(handle, 0),)
         is_kept = self._nodes.freshness.is_tracked(node.listed_s, node) and now_s - node.listed_s < LISTED_S
         node.listed_s = node.listed_s if is_kept else now_s
@@ -194,6 +194,8 @@ class OpenDirectories:
             if node.id == k.ROOT:
                 raise self._names.root_deleted() from None
             raise
+        if node.is_in_trash:  # a directory that was deleted later, with other permissions, may have taken its name
+            self._names.status(node)
         self._nodes.watch_listed(reply.entries, asked_s)
         if not after and not reply.has_more:
             self._nodes.cache_listing(node, Listing(reply.entries, asked_s), changes)

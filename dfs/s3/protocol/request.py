@@ -139,6 +139,8 @@ def normalized_key(key: str) -> str:
 
 def check_key(key: str, *, is_read: bool = False) -> None:
     """Refuse a key that is not a normalized relative path, because two such keys could name the same file."""
+    if paths.is_in_trash(f"/{key}"):  # the Deny statements of a policy would not apply to it
+        raise S3Error("InvalidArgument", "The key leads into the trash, which S3 does not serve; use `dfs undelete`.")
     for name in key.removesuffix("/").split("/"):
         if len(paths.encode_name(name)) > paths.NAME_SIZE_MAX:
             raise S3Error("KeyTooLongError", f"A part of the key between slashes exceeds {paths.NAME_SIZE_MAX} bytes.")

@@ -25,6 +25,7 @@ def mc_line(key, size=0, etag="0"):
         ("/", "not a valid path"),
         ("é" * 128, "exceeds 255 bytes"),
         ("d/.snapshot/x", "reserved"),
+        ("d/.snapshot/.snapshot/trash/x", "the trash"),
         (".s3-uploads", "reserved"),
         ("/lead", "leading slashes"),
     ],

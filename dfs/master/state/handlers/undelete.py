@@ -20,6 +20,7 @@ from dfs.master.state.parts import StateParts
 from dfs.master.state.queries import symlinks
 from dfs.master.state.tree.budget import Budget, work_at
 from dfs.master.state.tree.detached import components, is_detached, trash_path
+from dfs.master.state.tree.former_directories import without_access_of_others
 from dfs.master.state.tree.namespace import ResolvedPath
 from dfs.master.state.tree.nodes import Directory, Node, count_nodes, node_below, stored_size_of
 from dfs.master.state.tree.path_bounds import check_names
@@ -27,8 +28,8 @@ from dfs.master.state.tree.quotas import Growth
 from dfs.master.state.tree.trash import Trashed
 from dfs.master.state.versions.rule import Effect
 from dfs.net import messages as m
-from dfs.net.attributes import DIRECTORY, Attributes, changed, with_bucket_settings, with_xattr
-from dfs.net.parts import FileFailure, NewAttributes
+from dfs.net.attributes import DIRECTORY, Attributes, with_bucket_settings, with_xattr
+from dfs.net.parts import FileFailure
 from dfs.net.stamps import PAST_XATTR
 from dfs.paths import shown
 from dfs.rules import acl
@@ -86,7 +87,7 @@ def undelete(parts: StateParts, command: m.Undelete) -> m.StatReply:
     parts.quotas.reinstate(resolved.path, node, missing, trash_id)
     _finish_ancestors(parts, resolved.chain[len(resolved.chain) - missing :], ancestors)
     if _has_lost_protection(resolved.chain, ancestors) and not node.attributes.link:
-        node.attributes = _without_access_of_others(node.attributes)
+        node.attributes = without_access_of_others(node.attributes)
     if parts.level >= LEVEL_EXPIRY:
         mark_moved(parts, node)
         parts.namespace.changed(resolved)
@@ -237,7 +238,7 @@ def _finish_ancestors(parts: StateParts, created: list[Directory], ancestors: li
     nearest_first = chain(reversed(ancestors[1:]), repeat(_Ancestor()))  # a symbolic link may have changed the depth
     for directory, former in zip(reversed(created), nearest_first, strict=False):
         if former.attributes is None:
-            directory.attributes = _without_access_of_others(directory.attributes)
+            directory.attributes = without_access_of_others(directory.attributes)
         else:
             directory.attributes = with_xattr(with_bucket_settings(former.attributes, DIRECTORY), PAST_XATTR, None)
         parts.trash.directories.set_stand_in(former.inode, directory)
@@ -257,8 +258,3 @@ def _has_lost_protection(directories: list[Directory], ancestors: list[_Ancestor
 
 def _permissions(attributes: Attributes) -> tuple[int, int, int, bytes | None]:
     return attributes.mode, attributes.uid, attributes.gid, dict(attributes.xattrs).get(acl.ACCESS)
-
-
-def _without_access_of_others(attributes: Attributes) -> Attributes:
-    """Return attributes as after `chmod go=`, which also masks the entries of an ACL."""
-    return changed(attributes, NewAttributes(mode=attributes.mode & ~(stat.S_IRWXG | stat.S_IRWXO)))

@@ -38,7 +38,7 @@ def require_content(path: str, file: File) -> None:
 
 def regular_file(parts: StateParts, path: str) -> File:
     """Return the record of a regular file. Callers must not modify it."""
-    node = parts.find(path)
+    node = parts.find(path, is_browsing=True)
     if isinstance(node, Directory):
         raise errors.IsADirectory(f"{shown(path)} is a directory")
     require_content(path, node)
@@ -78,7 +78,7 @@ def content_below(parts: StateParts, path: str, after: str) -> Iterator[tuple[st
     The extents are None if the file has too many for one reply, has an open tail chunk, or has a hole. The caller
     must consume a bounded number of entries and apply no command while iterating.
     """
-    root = parts.find(path)
+    root = parts.find(path, is_browsing=True)
     tails, above = parts.tails, path.rstrip("/")
     if isinstance(root, File):
         raise errors.NotADirectory(f"{shown(path)} is a file")
@@ -98,7 +98,7 @@ def contents_of(parts: StateParts, paths: Iterable[str]) -> Iterator[tuple[str, 
         if is_detached(path):
             raise errors.InvalidName(f"{shown(path)}: a batch cannot address files by inode")
         try:
-            node = parts.find(path)
+            node = parts.find(path, is_browsing=True)
         except errors.NotFound, errors.NotADirectory:
             continue
         if isinstance(node, File) and not node.attributes.is_regular:

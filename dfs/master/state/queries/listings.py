@@ -22,7 +22,7 @@ def list_directory(
 ) -> tuple[tuple[FileStatus, ...], bool]:
     """Return up to `limit` entries whose names sort after `after`, and whether more follow."""
     check_limit(limit, m.LIST_LIMIT_MAX)
-    node = parts.find(path)
+    node = parts.find(path, is_browsing=True)
     if isinstance(node, File):
         raise errors.NotADirectory(f"{shown(path)} is a file")
     entries = visible_in(node, after) if has_history(node) else node.entries.page(after, limit + 1)[0]
@@ -35,7 +35,7 @@ def list_tree(parts: StateParts, path: str, after: str, limit: int) -> tuple[tup
     Return up to `limit` entries with their relative paths, and whether more follow.
     """
     check_limit(limit, m.LIST_LIMIT_MAX)
-    root = parts.find(path)
+    root = parts.find(path, is_browsing=True)
     if isinstance(root, File):
         raise errors.NotADirectory(f"{shown(path)} is a file")
     return first_page(statuses_of(visible_after(root, after)), limit)
@@ -88,7 +88,7 @@ def list_quotas(
     parts: StateParts, path: str, after: str, *, is_effective: bool
 ) -> tuple[tuple[QuotaStatus, ...], bool]:
     """Return a page of the quotas at or below `path` (at or above if `is_effective`), and whether more follow."""
-    parts.find(path)
+    parts.find(path, is_browsing=True)
     known = parts.quotas.paths_above(path) if is_effective else parts.quotas.paths_below(path)
     known = known[bisect_right(known, after) :]
     found = (
@@ -108,4 +108,4 @@ def limit_by_depth(limit: int, looked_up: Iterable[str]) -> int:
 
 
 def stat_path(parts: StateParts, path: str, *, with_xattrs: bool = False) -> FileStatus:
-    return status_of(path, parts.find(path), with_xattrs=with_xattrs)
+    return status_of(path, parts.find(path, is_browsing=True), with_xattrs=with_xattrs)

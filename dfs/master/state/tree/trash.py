@@ -15,6 +15,7 @@ from dfs.master.state.tree.former_directories import FormerDirectories, FormerDi
 from dfs.master.state.tree.inodes import DETACHED
 from dfs.master.state.tree.key_trash import KeyTrash, TrashCharge, TrashExcess, delete_sorted
 from dfs.master.state.tree.nodes import Directory, EntryTable, File, Node, account, count_nodes
+from dfs.master.state.tree.trash_index import Place
 from dfs.net.attributes import xattrs_size
 from dfs.net.parts import Kind, TrashEntry, saturated
 from dfs.paths import is_below
@@ -37,6 +38,7 @@ class Trashed:
     directories: tuple[int, ...] = ()
     key: str | None = None  # the name of the access key that deleted it, from `LEVEL_ACTORS` on
     uid: int | None = None  # as in `CallId`
+    deleted_us: int = 0  # a later ctime in it is that of a later change; 0 if the trash of its directory omits it
 
     def inner_path(self, paths: Sequence[str], level: int) -> str | None:
         """Return what one of the paths adds to that of the entry, such as "" or "/a/b", or None if none matches."""
@@ -55,6 +57,7 @@ class Trash:
         self.totals = Directory(DETACHED, 0, 0)  # the sum of all entries; has no entries itself
         self.of_keys = KeyTrash()
         self.directories = FormerDirectories()
+        self.index = Place()  # that of the root directory
         self.awaiting_trees: deque[TrashRow] = deque()  # while a checkpoint is being loaded
         self._ids: list[int] = []
         self._entries: dict[int, Trashed] = {}
@@ -139,7 +142,15 @@ class Trash:
         trash_id = self.next_id
         self.restore(trash_id, entry)
         self.next_id = trash_id + 1
+        if len(entry.directories) >= (depth := entry.path.count("/")):
+            entry.deleted_us = max(entry.node.ctime_us, self.directories[entry.directories[depth - 1]].mtime_us)
+            _index(self.index.add, trash_id, entry)
         return trash_id
+
+    def hide(self, trash_id: int) -> None:
+        """Omit an entry from the trash of its directory if the permissions of its path may not have applied to it."""
+        _index(self.index.remove, trash_id, entry := self._entries[trash_id])
+        entry.deleted_us = 0
 
     def restore(self, trash_id: int, entry: Trashed) -> None:
         """Add an entry with a given ID, which must be greater than all existing IDs."""
@@ -147,7 +158,7 @@ class Trash:
         self._entries[trash_id] = entry
         self._by_path.setdefault(entry.path, []).append(trash_id)
         self._count_below(entry.path, 1)
-        self.directories.reference(entry.directories)
+        self.directories.reference(entry.directories, trash_id)
         account((self.totals,), entry.node, 1)
 
     def _count_below(self, path: str, change: int) -> None:
@@ -183,6 +194,7 @@ class Trash:
             by_path[entry.path].append(trash_id)
             self._count_below(entry.path, -1)
             self.directories.dereference(entry.directories)
+            _index(self.index.remove, trash_id, entry)
             account((self.totals,), entry.node, -1)
         for path, ids in by_path.items():
             delete_sorted(self._by_path[path], ids)
@@ -213,6 +225,15 @@ class Trash:
         assert above == self._counts_below.keys(), "the index of the paths above trash entries is wrong"
         self.of_keys.check_invariants(self._ids)
         self.directories.check_invariants(Counter(inode for _, entry in self.items() for inode in entry.directories))
+        rebuilt = Place()
+        for trash_id, entry in self.items():
+            _index(rebuilt.add, trash_id, entry)
+        assert rebuilt.contents() == self.index.contents(), "the index of the trash by directory is wrong"
+
+
+def _index(change: Callable[[Sequence[str], Sequence[int], int], None], trash_id: int, entry: Trashed) -> None:
+    if entry.deleted_us:
+        change(entry.path.split("/")[1:], entry.directories[1:], trash_id)
 
 
 class ReleaseQueue(list[Node]):
@@ -280,10 +301,11 @@ class FormerDirectoryRows(msgspec.Struct, frozen=True, array_like=True, tag=260)
 
 
 class TrashAncestryRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The `Trashed.directories` of an entry."""
+    """The `Trashed.directories` and `Trashed.deleted_us` of an entry."""
 
     trash_id: int
     directories: tuple[int, ...]
+    deleted_us: int = 0
 
 
 class TrashAncestryRows(msgspec.Struct, frozen=True, array_like=True, tag=261):
@@ -317,15 +339,16 @@ def _restore_actor(trash: Trash, row: TrashActorRow) -> None:
 def _ancestry_rows(trash: Trash) -> Iterator[tuple[int, TrashAncestryRow]]:
     for trash_id, entry in trash.items():
         if entry.directories:
-            yield 16 + 9 * len(entry.directories), TrashAncestryRow(trash_id, entry.directories)
+            yield 24 + 9 * len(entry.directories), TrashAncestryRow(trash_id, entry.directories, entry.deleted_us)
 
 
 def _restore_ancestry(trash: Trash, row: TrashAncestryRow) -> None:
     entry = trash.get(row.trash_id)
     if entry is None or entry.directories:
         raise ValueError("the directories of a trash entry are listed twice, or without the entry")
-    entry.directories = row.directories
-    trash.directories.reference(row.directories)
+    entry.directories, entry.deleted_us = row.directories, row.deleted_us
+    trash.directories.reference(row.directories, row.trash_id)
+    _index(trash.index.add, row.trash_id, entry)
 
 
 def _restore_entry(trash: Trash, row: TrashRow) -> None:
@@ -387,7 +410,7 @@ TRASH_DIRECTORIES: Final = Table[Trash, FormerDirectoryRow](
     piece=FormerDirectoryRows,
     export_name="trash_directory",
     export_fields={"xattrs": XATTRS_FIELD},
-    rows=lambda trash: ((48 + xattrs_size(row.xattrs), row) for row in trash.directories.rows()),
+    rows=lambda trash: ((72 + xattrs_size(row.xattrs), row) for row in trash.directories.rows()),
     restore=lambda trash, row: trash.directories.restore(row),
     check_invariants=Trash.check_invariants,
     on_restore=UNCHANGED,
