@@ -54,7 +54,16 @@ TEXT_MAX: Final = 4096  # characters of a path or reason
 DENIALS: Final = frozenset(error.code for error in (AccessDenied, AuthenticationFailed, TokenInvalid))
 _RETRIED: Final = frozenset(error.code for error in (NotLeader, NoQuorum, Overloaded, SessionExpired))  # no effect
 # These get twice the backlog.
-_REMEDIES: Final = (m.Delete, m.DeleteMany, m.DeleteVersions, m.ForgetPast, m.EmptyTrash, m.RemoveSnapshot, m.RevokeKey)
+_REMEDIES: Final = (
+    m.Delete,
+    m.DeleteMany,
+    m.DeleteVersions,
+    m.ForgetPast,
+    m.EmptyTrash,
+    m.RemoveSnapshot,
+    m.RevokeKey,
+    m.RemoveGrant,
+)
 _ENCODER: Final = msgspec.json.Encoder()
 
 log = get_logger(__name__)

@@ -26,6 +26,7 @@ from dfs.master.state.versions import sweeps
 from dfs.net import messages as m
 from dfs.net import parts as p
 from dfs.net.frames import HEADER_SIZE_MAX
+from dfs.net.grants import GRANTS_MAX, GROUPS_MAX
 from dfs.net.messages.changes import WATCH_RANGES_MAX
 from dfs.net.stamps import stamp_of
 from dfs.rules.feature_level import LEVEL
@@ -318,6 +319,13 @@ def _key(site: Site) -> Fields:
     return {"name": "other"}
 
 
+def _grants(site: Site) -> Fields:
+    fields = _key(site)
+    for number in range(GRANTS_MAX - 1):
+        site.do(m.SetGrant, "other", f"/granted/{number}", int(m.KeyRights.WRITE))
+    return fields | {"path": "/granted/0", "rights": int(m.KeyRights.READ), "groups": list(range(GROUPS_MAX))}
+
+
 def _own_chunks(site: Site) -> Fields:
     chunk = site.do(m.Allocate, 1, is_kept=True).chunks[0]
     return {"first": chunk.handle, "receipt": chunk.receipt}
@@ -461,6 +469,7 @@ _OF_CLUSTER = [
     *_cases("KeepWrites AbandonWrites", _own_chunks),
     *_cases("CreateKey", _with(_tree, key_id=b"n" * 16, name="new", rights=1)),
     *_cases("RotateKey EnableKey RevokeKey", _key),
+    *_cases("SetGrant RemoveGrant", _grants),
     *_cases("RegisterServer ReportStart Heartbeat ChunkReport TailReport PutServer", _reports),
     *_cases("ReportDenials", _with(denials=[m.DeniedRequest(b"k" * 16, False)] * m.REPORTED_DENIALS_MAX)),
     *_cases("ChangeReplicas ForgetGarbage TrimReplicas ExpandMembers PutHardware", _chunk_lists),

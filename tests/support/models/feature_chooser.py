@@ -15,6 +15,7 @@ from dfs.net import messages as m
 from dfs.net import parts
 from dfs.net.security.caller import NODE, Caller
 from dfs.paths import join
+from dfs.rules.feature_level import LEVEL_GRANTS
 from dfs.rules.ids import ChunkHandle
 from tests.support.models.naive_state import NaiveFile
 from tests.support.models.state_commands import NAMES, SERVERS, Chooser
@@ -194,6 +195,11 @@ class FeatureChooser:
         key_id, owner = rng.randbytes(16), rng.choice([None, (5, 6)])
         if not self.state.parts.keys.has_name(name):
             return lambda call: m.CreateKey(call, key_id, name, path, rights, owner=owner)
+        if self.state.level >= LEVEL_GRANTS and rng.random() < 0.6:
+            granted, groups = rng.choice([*self.state.parts.keys.named(name).grants]).path, rng.choice([None, (7,)])
+            if rng.random() < 0.3:
+                return lambda call: m.RemoveGrant(call, name, granted)
+            return lambda call: m.SetGrant(call, name, path, rights, groups)
         last = m.EnableKey if self.state.level >= LEVEL_ENABLED_KEYS else m.RevokeKey  # no leader proposes it earlier
         kind = rng.choice([m.RotateKey, m.RotateKey, m.RevokeKey, last])
         return lambda call: kind(call, name)

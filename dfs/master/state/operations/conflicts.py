@@ -7,7 +7,7 @@ from dfs.master.state.parts import StateParts
 from dfs.master.state.tree.detached import components
 from dfs.master.state.tree.nodes import Directory, node_below
 from dfs.net import messages as m
-from dfs.paths import INODE_MARK, ROOT, SNAPSHOTS_MARK, parent
+from dfs.paths import INODE_MARK, ROOT, SNAPSHOTS_MARK, is_in_trash, parent
 
 
 def recall_for(parts: StateParts, sent: m.Message, resolved: m.Message, key: m.KeyRecord | None) -> None:
@@ -21,7 +21,7 @@ def recall_for(parts: StateParts, sent: m.Message, resolved: m.Message, key: m.K
         _recall_moved(parts, resolved, sender)
     for field, lookup in OPERATIONS[type(sent)].paths.items():
         for path in select(resolved, field):
-            if f"{SNAPSHOTS_MARK}/" in path:
+            if f"{SNAPSHOTS_MARK}/" in path and not (is_in_trash(path) and parts.namespace.has_former_directories):
                 continue
             if (subtree := delegates.subtree_of(path)) is not None:
                 found = [subtree] if _is_blocked(parts, sent, subtree, path) else []

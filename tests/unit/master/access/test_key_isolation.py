@@ -1,4 +1,4 @@
-"""An access key learns and changes nothing outside its directory."""
+"""An access key learns and changes nothing outside its grants."""
 
 import random
 import stat
@@ -18,12 +18,12 @@ from dfs.master.state.tree import restore
 from dfs.net import messages as m
 from dfs.net.parts import LOCK_END, FileFailure, FileLock, NewAttributes, PackedFile
 from dfs.net.security.caller import NODE
-from dfs.paths import at_inode
+from dfs.paths import at_inode, overlap
 from dfs.rules import acl
 from dfs.rules.ids import SessionId
 from tests.support.in_process.keys import EXTENTS, User, World, content
 
-pytestmark = [pytest.mark.long, pytest.mark.guarantee("A key is confined to its directory")]
+pytestmark = [pytest.mark.long, pytest.mark.guarantee("A key is confined to its grants")]
 
 
 HOLDER, OTHER_SESSION = b"h" * 16, SessionId(b"o" * 16)
@@ -57,19 +57,24 @@ class Feed:
 ROOT = "/teams/data"
 INSIDE = [f"{ROOT}/{name}" for name in ("a", "b", "d", "d/a", "d/e", "l", "l/a", "m", "m/b", ".snapshot/s/a")] + [ROOT]
 OUTSIDE = ["/teams/database", "/teams/database/a", "/teams/x", "/x", "/x/a", "/x/b", "/away", "/away/1", "/away/2"]
+OUTSIDE += ["/shared/x", "/shared/deep/two"]
 TARGETS = [*OUTSIDE, "..", "../database", "../x/../data/d", "../data/d", "/", "/x/..", f"{ROOT}/d", "d", "m", "/x/a/b"]
 IDS_PER_STEP = 20
+GRANTED = ["/teams/lab", "/teams/lab/d", "/teams/data/d", "/shared/deep/one"]
+NEAR = ["/", "/teams", "/shared", "/shared/deep", *GRANTED, *(f"{path}/a" for path in GRANTED)]
 
 
 class Twin:
     """One of the two clusters. `seed` drives its changes outside the key's directory."""
 
-    def __init__(self, world: World, seed: int) -> None:
+    def __init__(self, world: World, seed: int, grants: dict[str, int]) -> None:
         self.world, self.rng, self.step = world, random.Random(seed), 0
         self.user = world.key("k", ROOT)
         self.stranger = world.key("stranger", "/x")
         world.admin.do(m.KeepOpen)  # deleted files stay reachable by inode
         world.admin.do(m.MakeDirectory, "/away")
+        for path, rights in grants.items():
+            world.admin.do(m.SetGrant, "k", path, rights)
         self.feed = Feed(self.user)
 
     def align(self) -> None:
@@ -99,29 +104,31 @@ class Twin:
             rng.choice([admin, admin, self.stranger]).send(*action)
 
 
-def key_request(rng: random.Random, step: int) -> tuple[Any, ...]:
+def key_request(rng: random.Random, step: int, inside: list[str]) -> tuple[Any, ...]:
     def number() -> int:
+        if rng.random() < 0.1:
+            return rng.randint(1, IDS_PER_STEP)  # the directories that exist from the start
         return rng.randint(1, step) * IDS_PER_STEP + rng.choice([0, 0, 1])
 
     def path() -> str:
         if rng.random() < 0.25:
-            return at_inode(number(), *rng.choice([(), (), ("a",)]))
-        return rng.choice(INSIDE if rng.random() < 0.9 else OUTSIDE)
+            return at_inode(number(), *rng.choice([(), (), ("a",), ("x",)]))
+        return rng.choice(inside if rng.random() < 0.9 else OUTSIDE)
 
     return rng.choice(
         [
             (m.Stat, path(), 0, rng.random() < 0.5),
             (m.Locate, path(), 0, 0, 0, True),
-            (m.LocateFiles, (rng.choice(INSIDE),)),
+            (m.LocateFiles, (rng.choice(inside),)),
             (m.LocateMany, path(), rng.choice(["", "../x"]), 100, 0, True),
             (m.ListDirectory, path(), "", 100),
             (m.ListTree, path(), rng.choice(["", "..", "../database"]), 100),
             (m.ListDirectories, path(), rng.choice(["", "../database"])),
             (m.ListQuotas, path(), "", rng.random() < 0.5),
             (m.ListSnapshots, path(), "", "", rng.choice(["", "/", "/a", "/../database", *OUTSIDE])),
-            (m.ListTrash, 0, "", rng.choice(["", "", *INSIDE, *OUTSIDE])),
-            (m.ListObjects, rng.choice(INSIDE), rng.randint(0, 2), "", rng.choice(["", "../database/"])),
-            (m.DeleteMany, (m.DeletedEntry(rng.choice(INSIDE), 0, rng.random() < 0.5),), rng.randint(0, 2)),
+            (m.ListTrash, 0, "", rng.choice(["", "", *inside, *OUTSIDE])),
+            (m.ListObjects, rng.choice(inside), rng.randint(0, 2), "", rng.choice(["", "../database/"])),
+            (m.DeleteMany, (m.DeletedEntry(rng.choice(inside), 0, rng.random() < 0.5),), rng.randint(0, 2)),
             (m.GetClusterStatus,),
             (m.GetLock, HOLDER, lock(number())),
             (m.LockFile, HOLDER, lock(number()), True),
@@ -132,7 +139,7 @@ def key_request(rng: random.Random, step: int) -> tuple[Any, ...]:
             (m.CreateFile, rng.choice([f"{ROOT}/l", f"{ROOT}/m"]), None, True, False, rng.choice(TARGETS).encode()),
             (m.Delete, path(), True, rng.random() < 0.5),
             (m.Delete, rng.choice([f"{ROOT}/l", f"{ROOT}/m"])),
-            (m.Undelete, rng.choice(INSIDE), rng.choice([0, number()])),
+            (m.Undelete, rng.choice(inside), rng.choice([0, number()])),
             (m.Rename, path(), path()),
             (m.Copy, path(), path(), True),
             (m.Link, path(), path()),
@@ -153,10 +160,12 @@ def comparable(reply: m.Message) -> object:
 @pytest.mark.parametrize("seed", range(12))
 def test_key_cannot_tell_clusters_apart_that_differ_only_outside(seed: int) -> None:
     rng, codes = random.Random(seed), set()
+    grants = {path: rng.choice([15, 15, rng.randint(1, 15)]) for path in rng.sample(GRANTED, seed % 4)}
+    inside = INSIDE + [it for it in NEAR if any(overlap(it, path) for path in grants)]
     with World() as first, World() as second:
-        twins = [Twin(first, 2 * seed), Twin(second, 2 * seed + 1)]
+        twins = [Twin(first, 2 * seed, grants), Twin(second, 2 * seed + 1, grants)]
         for step in range(300):
-            request = key_request(rng, 2 * step + 1)
+            request = key_request(rng, 2 * step + 1, inside)
             moved_out = (m.Rename, rng.choice(INSIDE[:3]), f"/away/moved{step}") if rng.random() < 0.05 else None
             seen = []
             for twin in twins:

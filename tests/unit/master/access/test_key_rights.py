@@ -1,6 +1,7 @@
 """Every request type against every set of rights. The expected rights are written out here, apart from the table."""
 
 import asyncio
+import random
 import re
 from collections.abc import Callable
 from typing import Any
@@ -247,6 +248,26 @@ def test_every_request_against_every_right(world: World, route: str, is_pipeline
                 assert {name[0] for name in reply.details["right"].split(",")} <= set(needed + "aw") - set(rights)
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(6))
+def test_every_request_against_random_grants(world: World, seed: int) -> None:
+    rng, directories = random.Random(seed), ["/data", "/data/x", "/data/x/y", "/data/xy", "/p", "/p/q", "/p/q/r"]
+    grants = {path: rng.choice(RIGHTS[:-2]) for path in rng.sample(directories, 4)}
+    flags = {path: int(sum(FLAGS[right] for right in rights)) for path, rights in grants.items()}
+    user = world.key("k", *next(iter(flags.items())))
+    for path, rights in flags.items():
+        world.admin.do(m.SetGrant, "k", path, rights)
+    anywhere = set("".join(grants.values()))
+    for above in directories:
+        here = {right for path, rights in grants.items() if f"{above}/".startswith(f"{path}/") for right in rights}
+        inode = world.admin.put(f"{above}/d/f").inode
+        for needed, request in cases(user, f"{above}/d", inode):
+            is_local = has_path(request) or isinstance(request, m.LockFile | m.GetLock | m.AcquireDelegation)
+            held = here if is_local else anywhere
+            reply = world.run(user.request(request))
+            assert is_denied(reply) == (not held or not set(needed) <= held), (grants, request, reply)
+
+
 def _pipelined(user: User, rows: list[tuple[str, m.Message]]) -> list[Any]:
     async def send() -> list[Any]:
         return await asyncio.gather(*(user.request(request) for _, request in rows))
@@ -266,7 +287,7 @@ def _one_by_one(user: User, rows: list[tuple[str, m.Message]]) -> list[Any]:
     return replies
 
 
-@pytest.mark.guarantee("A key is confined to its directory")
+@pytest.mark.guarantee("A key is confined to its grants")
 @pytest.mark.parametrize("directory", ["/database", "/data/out", "/data/up", "/data/dangling", "/.snapshot/s/data"])
 def test_no_request_reaches_outside_the_directory(world: World, directory: str) -> None:
     user, admin = world.key("k"), world.admin
