@@ -4,22 +4,29 @@ import builtins
 import secrets
 import time
 from collections.abc import Iterable
+from contextlib import suppress
+from functools import partial
 from typing import Final
 
 from dfs import paths
 from dfs.client.calls.attributes import creator
 from dfs.client.rpc.masters import Caller, Calls, Masters
 from dfs.client.rpc.paging import paged
-from dfs.errors import DeadlineExceeded, InvalidArgument
+from dfs.errors import Conflict, DeadlineExceeded, DfsError, InvalidArgument, NotADirectory, NotFound
 from dfs.net import messages as m
 from dfs.net.key_file import KeyFile
+from dfs.net.parts import Kind
 from dfs.net.security.access_key import KEY_ID_SIZE
 from dfs.net.security.auth import ClusterKey
 from dfs.rules.ids import ServerId
+from dfs.rules.upload_names import UPLOADS, id_of, owner_of
 from dfs.runtime.clock import SYSTEM_CLOCK, Deadline
+from dfs.runtime.log import get_logger
 
 HEARTBEAT_POLL_S: Final = 0.1
 HEARTBEATS_AWAITED: Final = 2  # the second heartbeat shows that the reply to the first has arrived
+
+log = get_logger(__name__)
 
 
 def parse_rights(rights: str | Iterable[str]) -> m.KeyRights:
@@ -73,9 +80,33 @@ class Keys(Caller):
         return self._change(lambda call: m.SetGrant(call, *fields, own_ids), m.KeyReply).key
 
     def remove_grant(self, name: str, path: paths.AnyPath) -> m.KeyRecord:
-        """End a key's grant for a directory, with its transfers and locks there. A key needs at least one grant."""
+        """End a key's grant for a directory, with its transfers and locks there. A key needs at least one grant.
+
+        This also deletes the key's unfinished S3 uploads in the directory, which the gateways could no longer find.
+        """
         directory = paths.normalise(path)
-        return self._change(lambda call: m.RemoveGrant(call, name, directory), m.KeyReply).key
+        key = self._change(lambda call: m.RemoveGrant(call, name, directory), m.KeyReply).key
+        uploads = paths.join(directory, UPLOADS)
+        try:
+            with suppress(NotFound, NotADirectory, Conflict):
+                self._abort_uploads(key.key_id, uploads)
+        except DfsError as error:  # the grant has ended, so the caller cannot repeat the call
+            log.warning("uploads_not_deleted", directory=uploads, reason=error.message)
+        return key
+
+    def _abort_uploads(self, key_id: bytes, path: str) -> None:
+        """Delete a key's uploads by their inodes, so that a swapped path cannot redirect the cluster secret."""
+        status = self._ask(m.Stat(path, is_itself=True), m.StatReply).status
+        if status.kind is not Kind.DIRECTORY:
+            return
+        listing = m.ListDirectory(paths.at_inode(status.inode), "", m.LIST_LIMIT_MAX)
+        for entry in [it for page in paged(self._ask, listing, m.ListDirectoryReply) for it in page.entries]:
+            if entry.kind is Kind.DIRECTORY and owner_of(id_of(entry.path)) == key_id:
+                delete = partial(m.Delete, path=paths.at_inode(entry.inode), recursive=True, skip_trash=True)
+                with suppress(NotFound, Conflict):
+                    self._change(delete, m.DeleteReply)
+        entries, depth = (m.DeletedEntry(path, is_directory=True),), len(paths.split(path)) - 1
+        self._change(lambda call: m.DeleteMany(call, entries, depth, skip_trash=True), m.CommitManyReply)  # if empty
 
     def rotate(self, name: str, *, expires_ms: int | None = None) -> m.KeyRecord:
         """Replace a key's secret, which invalidates the old one. `expires_ms` None keeps the expiry time.
