@@ -13,7 +13,7 @@ import re
 import threading
 import time
 import weakref
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -21,13 +21,13 @@ from dfs.client import DfsClient
 from dfs.errors import ConfigError, NotFound
 from dfs.http.auditing import ForwardingClient
 from dfs.http.messages import require_thread
-from dfs.net.messages import KeyRecord, KeyRights
+from dfs.net.messages import KeyRecord
 from dfs.s3.credentials import Credential
 from dfs.s3.protocol.errors import S3Error
 from dfs.s3.protocol.signature import Signature
 
 ACCOUNTS_MAX: Final = 256  # cached per worker; each has connections to the cluster
-RECORD_AGE_MAX_S: Final = 1.0  # a request that needs no master still notices a revocation within this time
+RECORD_AGE_MAX_S: Final = 1.0  # a request that needs no master notices a revocation or new grants within this time
 _KEY_ID: Final = re.compile(r"[0-9A-F]{32}")
 
 
@@ -58,13 +58,31 @@ class Account:
     def __post_init__(self) -> None:
         weakref.finalize(self, self.client.close)
 
-    @property
-    def may_replace(self) -> bool:
-        return bool(self.record.rights & KeyRights.WRITE)
+    def reload(self) -> KeyRecord:
+        """Look up the key, for a decision that must not rest on the cache. This does not check that it is valid."""
+        require_thread()
+        return self.follow(self.node.keys.get(self.record.key_id))
 
-    @property
-    def may_govern(self) -> bool:
-        return bool(self.record.rights & KeyRights.GOVERN)
+    def follow(self, record: KeyRecord) -> KeyRecord:
+        """Take over a newer record unless the key was rotated, and return it. An equal one keeps its indexes."""
+        if record == (known := self.record):
+            return known
+        if record.generation == known.generation:
+            self.record = record
+        return record
+
+    def satisfies(self, condition: Callable[[KeyRecord], object]) -> bool:
+        """Whether the key meets a condition. No refusal rests on the cache, so a new grant applies at once."""
+        return bool(condition(self.record) or condition(self.reload()))
+
+    def roots_in(self, path: str) -> tuple[str, ...]:
+        """Return the outermost directories at or below a path in which the key has rights."""
+        grants = self.record.grants
+        return (path,) if grants.rights_at(path) else grants.roots(below=path)
+
+    def reaches(self, path: str) -> bool:
+        """Whether the key has rights at or below a path, which need not exist."""
+        return self.satisfies(lambda key: key.grants.is_ancestor(path) or self.roots_in(path))
 
     def check_active(self) -> None:
         """Raise `S3Error` if the key has been invalid for more than `RECORD_AGE_MAX_S`.
@@ -72,7 +90,7 @@ class Account:
         Chunk servers do not notice a revocation during reads with the cluster secret, so call this between them.
         """
         if (now_s := time.monotonic()) - self.checked_s >= RECORD_AGE_MAX_S:
-            record = self.node.keys.get(self.record.key_id)
+            record = self.reload()
             _require_active(record)
             _secret_of(self.node, record)  # raises if the cluster secret was dropped
             if record.generation != self.record.generation:
@@ -146,6 +164,7 @@ class Accounts:
             account = self._cached.pop(name, None)
             if account is None or (account.secret, account.record.generation) != (secret, record.generation):
                 account = Account(record, secret, ForwardingClient(self._node, record), now_s, self._node)
+            account.follow(record)
             account.checked_s, self._cached[name] = now_s, account
             if len(self._cached) > ACCOUNTS_MAX:
                 del self._cached[next(iter(self._cached))]

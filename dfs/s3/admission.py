@@ -22,9 +22,9 @@ from dfs.s3.protocol.form import read_form
 from dfs.s3.protocol.host_names import HostNames
 from dfs.s3.protocol.payload import Payload
 from dfs.s3.protocol.post_object import form_request, is_form
-from dfs.s3.protocol.request import S3Request, adopt_query_headers, parse_request
+from dfs.s3.protocol.request import S3Request, adopt_query_headers, parse_copy_source, parse_request
 from dfs.s3.protocol.signature import ChunkSigner, Signature, is_signed, parse_form_signature, parse_signature
-from dfs.s3.protocol.virtual_hosts import VirtualHosts
+from dfs.s3.protocol.virtual_hosts import PUT_WITHOUT_KEY, VirtualHosts
 from dfs.s3.public_access import PublicAccess, anonymous_denied
 from dfs.s3.request_log import Trace
 
@@ -106,8 +106,17 @@ class Admission:
 
     def _context(self, trace: Trace, request: S3Request, account: Account, signature: Signature) -> Context:
         trace.payload = Payload(request.headers, request.body, signature.chunk_signer(account.secret))
+        self._require_grants(trace.operation, request, account)
         denials = self._check_denials(trace, request, account)
         return Context(request, account, trace.payload, self._settings, self._buckets, self._public, denials)
+
+    def _require_grants(self, operation: str, request: S3Request, account: Account) -> None:
+        """Refuse a request for a bucket outside the key's grants, before a Deny can reveal that it exists."""
+        source = parse_copy_source(request)[0] if operation in ("CopyObject", "UploadPartCopy") else ""
+        for bucket in (request.bucket, source):
+            if bucket and not account.reaches(paths.join(self._settings.root, bucket)):
+                hint = f" {PUT_WITHOUT_KEY}" if operation == "CreateBucket" else ""
+                raise S3Error("AccessDenied", f"The access key has no rights on the bucket {bucket!r}.{hint}")
 
     def _check_denials(self, trace: Trace, request: S3Request, account: Account) -> Denials:
         denials = Denials(self._buckets, self._settings.root, account.record, is_tls=trace.http.is_tls)

@@ -60,8 +60,8 @@ def overlaps_versioning(client: DfsClient, path: str) -> bool:
 
 
 def may_configure(key: KeyRecord, bucket: str) -> bool:
-    """Whether an access key may change the settings of the bucket at this path."""
-    return paths.is_below(bucket, key.root) and key.rights & OWNER_RIGHTS == OWNER_RIGHTS
+    """Whether an access key may change the settings of the bucket at this path, and those may act as the key."""
+    return key.grants.rights_at(bucket) & OWNER_RIGHTS == OWNER_RIGHTS
 
 
 def settings_of(status: FileStatus) -> SettingTable:

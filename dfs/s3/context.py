@@ -9,7 +9,7 @@ from dfs.client import DfsClient
 from dfs.client.namespace import core_of
 from dfs.client.objects import ObjectTree
 from dfs.errors import Conflict, LimitExceeded, LinkLoop, NotADirectory, NotFound
-from dfs.net.messages import VersioningSettings
+from dfs.net.messages import KeyRights, VersioningSettings
 from dfs.net.parts import FileStatus, Kind
 from dfs.net.stamps import NULL_ID
 from dfs.s3.accounts import Account
@@ -20,7 +20,7 @@ from dfs.s3.protocol.documents import element, fields
 from dfs.s3.protocol.errors import S3Error
 from dfs.s3.protocol.payload import Payload
 from dfs.s3.protocol.request import S3Request
-from dfs.s3.public_access import PublicAccess
+from dfs.s3.public_access import PublicAccess, anonymous_denied
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +58,32 @@ class Context:
     def bucket_named(self, name: str) -> ObjectTree:
         return self.client.objects(paths.join(self.settings.root, name))
 
+    @property
+    def directory(self) -> str:
+        """The directory that contains the request's object, or that it names, or else the bucket."""
+        bucket, (above, _, _) = paths.join(self.settings.root, self.request.bucket), self.request.key.rpartition("/")
+        return paths.join(bucket, above) if above else bucket
+
+    @property
+    def may_replace(self) -> bool:
+        return bool(self.account.record.grants.rights_at(self.directory) & KeyRights.WRITE)
+
+    @property
+    def may_govern(self) -> bool:
+        return bool(self.account.record.grants.rights_at(self.directory) & KeyRights.GOVERN)
+
+    def check_download(self) -> None:
+        """Raise `S3Error` if a download that is read with the cluster secret must end."""
+        self.account.check_active()
+        self.check_public()
+        if not self.account.satisfies(lambda key: key.grants.rights_at(self.directory) & KeyRights.READ):
+            raise S3Error("AccessDenied", "The access key has lost the read right on the object.")
+
+    def check_public(self) -> None:
+        """End an anonymous transfer if the policy has lost its effect, which the masters cannot know."""
+        if self.is_anonymous and not self.public.actor(self.account.record.key_id, self.request.bucket):
+            raise anonymous_denied()
+
     def for_object(self, bucket: str, key: str, version_id: str) -> Context:
         """Return the context for an object that a header or the body names."""
         query = {"versionId": version_id} if version_id else {}
@@ -78,9 +104,12 @@ class Context:
         )
 
     def find_bucket(self) -> FileStatus | None:
-        """Return the status of the highest directory of the bucket that the key may use, or None if there is none."""
+        """Return the status of the highest directory of the bucket that the key sees, or None if there is none."""
+        path = self.bucket.root
+        if not self.account.record.grants.is_ancestor(path):
+            path = min(self.account.roots_in(path), default=path)
         try:
-            status = core_of(self.client).entry(self.visible_root(self.bucket.root))
+            status = core_of(self.client).entry(path)
         except NotFound, NotADirectory, LinkLoop:
             return None
         return status if status.kind is Kind.DIRECTORY else None
@@ -90,17 +119,17 @@ class Context:
             raise S3Error("NoSuchBucket", "The bucket does not exist.")
         return status
 
-    def visible_root(self, bucket: str) -> str:
-        """Return the highest directory of a bucket that the access key may use."""
-        key_root = self.account.record.root
-        return key_root if paths.is_below(key_root, bucket) else bucket
-
     def versioning(self) -> VersioningSettings:
-        """Ask the masters for the settings that apply to the request's object, or without a key to its bucket."""
+        """Ask the masters for the settings that apply to the request's object, or without a key to its bucket.
+
+        Above one grant, those are the grant's. Above several, they are the settings that all of them inherit.
+        """
         tree, key = self.bucket, self.request.key
+        directory = paths.parent(tree.path_of(key)) if key else tree.root
+        roots = self.account.roots_in(directory) or (directory,)
+        client, path = (self.client, roots[0]) if len(roots) == 1 else (self.account.node, directory)
         with suppress(NotFound, NotADirectory, LinkLoop):
-            directory = self.visible_root(paths.parent(tree.path_of(key)) if key else tree.root)
-            if found := self.client.versioning.effective(directory):
+            if found := client.versioning.effective(path):
                 return found.settings
         return VersioningSettings()
 
@@ -114,13 +143,13 @@ class Context:
     def bypasses_governance(self) -> bool:
         """Some clients always send the header, so without the govern right it is ignored instead of refused."""
         is_asked = self.request.headers.get("x-amz-bypass-governance-retention", "").lower() == "true"
-        return is_asked and self.account.may_govern and not self.is_anonymous
+        return is_asked and self.may_govern and not self.is_anonymous
 
     def setting(self, kind: StoredKind) -> bytes | None:
         """Return the content of a setting of the bucket, or None if it is not set."""
         self.require_bucket()
         found = self.buckets.read(self.request.bucket).get(kind)
-        if found is not None and not self._covers_bucket:
+        if found is not None and not self.account.reload().grants.rights_at(self.bucket.root):
             raise S3Error("AccessDenied", "Only an access key for the whole bucket can read its settings.")
         return None if found is None else found.content
 
@@ -136,12 +165,8 @@ class Context:
             with self._changing_settings():
                 self.buckets.delete(self.request.bucket, kind, inode)
 
-    @property
-    def _covers_bucket(self) -> bool:
-        return paths.is_below(self.bucket.root, self.account.record.root)
-
     def require_owner_rights(self) -> None:
-        if not may_configure(self.account.record, self.bucket.root):
+        if not may_configure(self.account.reload(), self.bucket.root):
             raise S3Error(
                 "AccessDenied",
                 "Changing a bucket's settings needs the rights read, list and write on the whole bucket.",

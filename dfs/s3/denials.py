@@ -82,19 +82,20 @@ class Denials:
 
     def is_denied(self, action: str, bucket: str, name: str, version_id: str = "") -> bool:
         """Whether an action is denied for a key, or for the prefix of a listing. No refusal rests on the cache."""
-        if not self._denies(self._buckets.cached(bucket), action, name, version_id):
+        if not self._denies(self._buckets.cached(bucket), bucket, action, name, version_id):
             return False
-        if not paths.overlap(self._key.root, paths.join(self._root, bucket)):
-            return False  # the masters refuse the request, and reveal nothing about the bucket
         if bucket not in self._current:
             self._current[bucket] = self._buckets.read(bucket)
-        return self._denies(self._current[bucket], action, name, version_id)
+        return self._denies(self._current[bucket], bucket, action, name, version_id)
 
-    def _denies(self, settings: SettingTable, action: str, name: str, version_id: str) -> bool:
+    def _denies(self, settings: SettingTable, bucket: str, action: str, name: str, version_id: str) -> bool:
         setting = settings.get("policy")
         if setting is None or not setting.bucket:
             return False
-        if action in _ON_POLICY and (self._key.key_id == setting.key_id or self._key.rights & KeyRights.GOVERN):
+        if action in _ON_POLICY and (
+            self._key.key_id == setting.key_id
+            or self._key.grants.rights_at(paths.join(self._root, bucket)) & KeyRights.GOVERN
+        ):
             return False  # so that no policy locks out its author or the administrator
         original = _SNAPSHOT.sub("", name.partition(VERSION_INFIX)[0])  # snapshots and versions have keys of their own
         actions = {action, action.replace("Object", "ObjectVersion")} if version_id or original != name else {action}

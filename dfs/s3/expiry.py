@@ -41,13 +41,13 @@ from dfs.net.parts import BUCKET_XATTRS, FileStatus, Kind, NewAttributes
 from dfs.rules.formatting import rough_duration
 from dfs.rules.upload_names import UPLOADS, id_of
 from dfs.runtime.log import get_logger
-from dfs.s3.bucket_settings import Setting, bucket_status, overlaps_versioning, settings_of
+from dfs.s3.bucket_settings import Setting, bucket_status, may_configure, overlaps_versioning, settings_of
 from dfs.s3.context import Settings
 from dfs.s3.metrics import ExpiryCounters
 from dfs.s3.protocol.errors import S3Error
 from dfs.s3.protocol.lifecycle import DAY_MS, Rule, due_ms, enabled_rules, expiry_of
 from dfs.s3.protocol.version_expiry import VersionScan
-from dfs.s3.uploads import expire_uploads, remove_upload, uploads_in
+from dfs.s3.uploads import all_bases, expire_uploads, remove_upload, uploads_in
 
 PROGRESS_XATTR: Final = BUCKET_XATTRS + "expiry"
 PAGE_SIZE: Final = m.DELETE_ENTRIES_MAX  # objects that a pass holds in memory
@@ -225,9 +225,12 @@ class Expiry:
     def _active_key(self, bucket: _Bucket) -> m.KeyRecord:
         with suppress(NotFound):
             key = self._node.keys.get(bucket.setting.key_id)
-            if key.status(self._node.keys.now_ms()) == "active":
+            if key.status(self._node.keys.now_ms()) == "active" and may_configure(key, bucket.path):
                 return key
-        raise AccessDenied("the access key that set the lifecycle rules is no longer valid; set them with another key")
+        raise AccessDenied(
+            "the access key that set the lifecycle rules is no longer valid, or has lost rights on the bucket; set "
+            "them with another key"
+        )
 
     def _expire_objects(self, client: DfsClient, bucket: _Bucket, after: str) -> Iterator[str]:
         """Delete the expired objects after a key, a page at a time. Yield the last key of each page that is full."""
@@ -258,6 +261,7 @@ class Expiry:
 
     def _delete_objects(self, client: DfsClient, bucket: _Bucket, listed: Iterable[tuple[str, FileStatus]]) -> None:
         if entries := tuple(expired_entries(bucket.rules, bucket.path, listed, self._now_ms(), self._day_ms)):
+            self._active_key(bucket)  # the masters would still accept the write right alone, or a grant in the bucket
             fields = entries, len(paths.split(bucket.path)), bucket.stored_rules, self._settings.skip_trash
             outcomes = delete_all(core_of(client).change, m.ExpireObjects(NO_CALL, *fields))
             if count := self._count_deleted(bucket, outcomes):
@@ -268,6 +272,7 @@ class Expiry:
             m.DeletedVersion(paths.join(bucket.path, key), status.version, False, stamp.version_id, status.ctime_us)
             for key, status, stamp, _ in expired
         )
+        self._active_key(bucket)
         depth, skip_trash = len(paths.split(bucket.path)), self._settings.skip_trash
         request = m.DeleteVersions(NO_CALL, entries, depth, skip_trash, only_old=True, rules=bucket.stored_rules)
         outcomes = delete_all(core_of(client).change, request)
@@ -286,12 +291,13 @@ class Expiry:
     def _abort_uploads(self, client: DfsClient, bucket: _Bucket) -> None:
         if not any(rule.upload_days for rule in bucket.rules):
             return
-        now_ms, key_roots = self._now_ms(), (key.root for key in self._node.keys.list())
-        for base in sorted({bucket.path, *(root for root in key_roots if paths.is_below(root, bucket.path))}):
+        now_ms = self._now_ms()
+        for base in sorted(all_bases(self._node, bucket.path)):
             for status, upload in uploads_in(client, base):
                 if is_upload_expired(bucket.rules, upload.key, status, now_ms, self._day_ms):
                     if (current := self._read(bucket.path)) is None or current.setting != bucket.setting:
                         raise Conflict("the lifecycle rules have changed")
+                    self._active_key(bucket)
                     remove_upload(client, base, paths.join(base, f"{UPLOADS}/{status.path}"))
                     self._counters.uploads += 1
                     log.info("upload_expired", directory=base, key=upload.key, upload_id=id_of(status.path))

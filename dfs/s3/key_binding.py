@@ -88,13 +88,17 @@ def _described_key(node: DfsClient, root: str, choice: Choice) -> KeyRecord:
         if not exists():
             raise ConfigError(f"{choice.source}: the text in brackets is not a valid name of an access key")
     key = named_key(choice, node.keys.list())
-    if key.state is not KeyState.REVOKED and (key.rights, key.root) != (choice.rights, path):
-        raise ConfigError(
-            f"{choice.source}: the access key {key.name!r} already exists with the rights "
-            f"{','.join(KeyRights(key.rights).names)} on {paths.shown(key.root)}, which cannot be changed; put a "
-            "new name in the brackets, and revoke the old key"
-        )
-    return key
+    if key.state is KeyState.REVOKED or (key.rights, key.root) == (choice.rights, path):
+        return key
+    remedy = "remove `rights` and `path` from the section, and use `dfs key grant`"
+    if key.granted and key.key_id == key_id:  # a change of one user's grants must not keep the gateway from starting
+        log.warning("credentials_rights_ignored", source=choice.source, key=key.name, action=remedy)
+        return key
+    raise ConfigError(
+        f"{choice.source}: the access key {key.name!r} already exists with the rights "
+        f"{','.join(KeyRights(key.rights).names)} on {paths.shown(key.root)}; put a new name in the brackets, "
+        f"or {remedy}"
+    )
 
 
 def find_key(node: DfsClient, choice: Choice) -> KeyRecord:
@@ -136,7 +140,7 @@ def _own_key(node: DfsClient, root: str, choice: Choice) -> KeyRecord:
         with suppress(AlreadyExists, InvalidArgument):  # the name is taken or invalid, or another gateway was faster
             once_accepted(partial(node.keys.create, name, root, "read,list,write,govern", key_id=key_id))
     key = node.keys.get(key_id)
-    if not paths.is_below(root, key.root):
+    if not (key.granted or paths.is_below(root, key.root)):
         raise ConfigError(
             f"{ID_VARIABLE} belongs to the access key {key.name!r}, which was created for the directory "
             f"{paths.shown(key.root)} and cannot use all of --root; choose another ID, or give this one to another key "

@@ -1,7 +1,7 @@
 """What the policies of buckets allow without a signature.
 
 An anonymous request acts as the access key that set the policy. The masters therefore authorize it like any other, and
-the policy is in effect only while that key is active.
+the policy is in effect only while that key is active and may configure the bucket.
 
 Every refusal is the same 403, so that it does not reveal whether a bucket exists. A missing object gets 404 only if the
 policy would allow reading or listing it.
@@ -13,7 +13,7 @@ from dfs import paths
 from dfs.errors import NotFound
 from dfs.http.messages import require_thread
 from dfs.s3.accounts import Account, Accounts
-from dfs.s3.bucket_settings import BucketSettings, SettingTable
+from dfs.s3.bucket_settings import BucketSettings, SettingTable, may_configure
 from dfs.s3.protocol import bucket_policy as actions
 from dfs.s3.protocol.bucket_policy import GET_OBJECT, GET_OBJECT_VERSION, LIST_BUCKET, stored_policy
 from dfs.s3.protocol.errors import S3Error
@@ -89,7 +89,7 @@ class PublicAccess:
     def has_policy(self, bucket: str) -> bool:
         """Whether the bucket has a policy that is in effect and allows something."""
         policy = self._buckets.read(bucket).get("policy")
-        return bool(policy and stored_policy(policy.content, bucket).grants and self._active(policy.key_id))
+        return bool(policy and stored_policy(policy.content, bucket).grants and self.actor(policy.key_id, bucket))
 
     def _is_visibly_missing(self, bucket: str, key: str) -> bool:
         """Whether a key does not exist, and an anonymous listing could show that. A Deny hides it."""
@@ -116,13 +116,15 @@ class PublicAccess:
             return None
         policy = stored_policy(setting.content, bucket)
         is_allowed = action in policy.grants if name is None else policy.allows(action, name, is_tls=self._is_tls)
-        return self._active(setting.key_id) if is_allowed else None
+        return self.actor(setting.key_id, bucket) if is_allowed else None
 
-    def _active(self, key_id: bytes) -> Account | None:
+    def actor(self, key_id: bytes, bucket: str) -> Account | None:
+        """Return the account of a key if a policy of this bucket may act as it."""
         try:
-            return self._accounts.of_key(key_id)
+            account = self._accounts.of_key(key_id)
         except S3Error:
             return None
+        return account if account.satisfies(lambda key: may_configure(key, paths.join(self._root, bucket))) else None
 
 
 def _is_attachment(name: str, text: str) -> bool:

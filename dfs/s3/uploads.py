@@ -1,13 +1,13 @@
 """The storage of unfinished multipart uploads, and their expiry.
 
 An upload is the directory `.s3-uploads/NAME` (dfs.rules.upload_names), with its description in an extended
-attribute and one file for each part. `.s3-uploads` is in the bucket, or in the access key's directory if that is
-deeper. Gateways therefore share no state, the masters decide who may change an upload, and the parts count towards the
-bucket's quota.
+attribute and one file for each part. `.s3-uploads` is in the upload's *base*: the bucket, or the access key's innermost
+grant for the object if that is deeper. Gateways therefore share no state, the masters decide who may change an upload
+by the rights on its object, and the parts count towards the quota of the base.
 """
 
 import secrets
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from itertools import takewhile
 from typing import Final
@@ -17,6 +17,7 @@ import msgspec
 from dfs import paths
 from dfs.client import DfsClient
 from dfs.errors import Conflict, DfsError, LinkLoop, NotADirectory, NotFound
+from dfs.net.grants import KeyGrant
 from dfs.net.parts import CONTENT_XATTRS, FileStatus, Kind, NewAttributes
 from dfs.net.stamps import VersionLock
 from dfs.rules.key_order import common_prefix
@@ -73,6 +74,16 @@ def upload_of(status: FileStatus) -> Upload | None:
         return None
 
 
+def bases_of(grants: Iterable[KeyGrant], bucket: str) -> list[str]:
+    """Return the sorted directories in which the holders of these grants keep their uploads to a bucket."""
+    return sorted({max(grant.path, bucket, key=len) for grant in grants if paths.overlap(grant.path, bucket)})
+
+
+def all_bases(node: DfsClient, directory: str) -> set[str]:
+    """Return a directory, and those of all grants below it. `node` holds the cluster secret."""
+    return {directory, *bases_of((grant for key in node.keys.list() for grant in key.grants), directory)}
+
+
 def uploads_in(client: DfsClient, base: str, after: str = "") -> Iterator[tuple[FileStatus, Upload]]:
     """Yield the uploads in `base`/.s3-uploads whose names sort after `after`. The path of each status is the name."""
     with suppress(NotFound, NotADirectory, LinkLoop, Conflict):  # the directory disappears with its last upload
@@ -122,7 +133,7 @@ def remove_upload(client: DfsClient, base: str, path: str) -> None:
 def expire_uploads(node: DfsClient, root: str, before_ms: int) -> int:
     """Delete the uploads below `root` that got no new part since `before_ms`; return their number."""
     bases = {paths.join(root, entry.path) for entry in node.list(root) if entry.kind is Kind.DIRECTORY}
-    bases |= {record.root for record in node.keys.list() if paths.is_below(record.root, root)}
+    bases |= all_bases(node, root)
     count = 0
     for base in sorted(bases):
         with _logged_failure(base):

@@ -16,6 +16,7 @@ from dfs.s3.handlers.versioning import set_versioning
 from dfs.s3.protocol.documents import DOCUMENT_SIZE_MAX, document, element, fields, parse_document, timestamp
 from dfs.s3.protocol.errors import S3Error, not_implemented
 from dfs.s3.protocol.request import check_new_bucket
+from dfs.s3.protocol.virtual_hosts import PUT_WITHOUT_KEY
 
 REGION: Final = "us-east-1"  # the region that the gateway reports; it accepts signatures for any
 LOCK_ENABLED: Final = "x-amz-bucket-object-lock-enabled"
@@ -23,20 +24,20 @@ BUCKETS_PAGE_MAX: Final = 10_000
 
 
 def list_buckets(context: Context) -> Response:
-    query, root, key_root = context.request.query, context.settings.root, context.account.record.root
+    query, root, key = context.request.query, context.settings.root, context.account.reload()
     limit = min(context.request.number("max-buckets", BUCKETS_PAGE_MAX), BUCKETS_PAGE_MAX) or BUCKETS_PAGE_MAX
     after, prefix = query.get("continuation-token", ""), query.get("prefix", "")
     found: list[tuple[str, int]] = []
-    if paths.is_below(root, key_root):
+    if key.grants.rights_at(root) or key.grants.is_ancestor(root):
         for entry in context.client.list(root, after=after):
             is_hidden = entry.path == UPLOADS or is_saved_upload(entry.path)
             if entry.kind is Kind.DIRECTORY and entry.path.startswith(prefix) and not is_hidden:
                 found.append((entry.path, entry.mtime_ms))
             if len(found) > limit:
                 break
-    elif paths.is_below(key_root, root):  # the key is confined to one bucket
-        name = paths.split(key_root)[len(paths.split(root))]
-        found = [(name, context.account.record.created_ms)] if name.startswith(prefix) and name > after else []
+    elif paths.is_below(key.root, root):  # the key is confined to one bucket, and does not see its ancestors
+        name = paths.split(key.root)[len(paths.split(root))]
+        found = [(name, key.created_ms)] if name.startswith(prefix) and name > after else []
     buckets = (element("Bucket", fields(Name=name, CreationDate=timestamp(time))) for name, time in found[:limit])
     page = fields(ContinuationToken=found[limit - 1][0] if len(found) > limit else None, Prefix=query.get("prefix"))
     return document("ListAllMyBucketsResult", context.owner(), element("Buckets", buckets), page)
@@ -86,8 +87,7 @@ def _bucket_options(context: Context) -> list[Element]:
     except S3Error as error:
         if error.code not in ("EntityTooLarge", "MalformedXML"):
             raise
-        cause = "A PUT without a key creates a bucket; virtual-hosted addresses need the gateway option --domain."
-        raise S3Error(error.code, f"{error.message} {cause}") from None
+        raise S3Error(error.code, f"{error.message} {PUT_WITHOUT_KEY}") from None
 
 
 def head_bucket(context: Context) -> Response:

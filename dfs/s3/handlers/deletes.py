@@ -150,10 +150,16 @@ def _delete(context: Context, entries: dict[_Target, DeletedVersion]) -> dict[_T
 
 
 def _delete_versions(context: Context, entries: dict[_Target, DeletedVersion]) -> dict[_Target, DfsError | str]:
-    results = context.bucket.delete_versions(
-        list(entries.values()), skip_trash=context.settings.skip_trash, bypass=context.bypasses_governance
-    )
-    return dict(zip(entries, results, strict=True))
+    """The bypass applies to a whole command, but the key may have the govern right for only some of the objects."""
+    groups: dict[bool, list[_Target]] = {}
+    for target in entries:
+        groups.setdefault(context.for_object(context.request.bucket, *target).bypasses_governance, []).append(target)
+    results: dict[_Target, DfsError | str] = {}
+    for bypass, targets in groups.items():
+        group = [entries[it] for it in targets]
+        outcomes = context.bucket.delete_versions(group, skip_trash=context.settings.skip_trash, bypass=bypass)
+        results.update(zip(targets, outcomes, strict=True))
+    return results
 
 
 def _translated(context: Context, error: DfsError) -> _Outcome:

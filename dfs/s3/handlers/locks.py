@@ -39,7 +39,7 @@ def put_object_retention(context: Context) -> Response:
 def put_object_legal_hold(context: Context) -> Response:
     _require_lockable(context)
     is_held = parse_legal_hold(context.payload.read(DOCUMENT_SIZE_MAX))
-    return _change(context, is_held=is_held, bypass=not is_held and context.account.may_govern)
+    return _change(context, is_held=is_held, bypass=not is_held and context.may_govern)
 
 
 def requested_lock(context: Context) -> VersionLock | None:

@@ -19,7 +19,7 @@ from dfs.client.object_metadata.record import PARTS_MAX, Metadata, metadata_of, 
 from dfs.client.objects import ABSENT, FileRange, ObjectTree
 from dfs.errors import AlreadyExists, Conflict, DfsError, NotFound
 from dfs.http.messages import Response
-from dfs.net.messages import ErrorReply
+from dfs.net.messages import ErrorReply, KeyRecord, KeyRights
 from dfs.net.parts import FileStatus
 from dfs.rules.inheritance import is_private
 from dfs.rules.upload_names import UPLOAD_ID, UPLOADS, is_part_name, owner_of, part_name, upload_name
@@ -43,7 +43,7 @@ from dfs.s3.protocol.errors import S3Error
 from dfs.s3.protocol.metadata import etag_of, headers_to_store, pseudo_md5
 from dfs.s3.protocol.request import parse_number
 from dfs.s3.protocol.tags import tags_to_store
-from dfs.s3.uploads import Upload, first_uploads, new_upload_id, remove_upload, started_ms, upload_of
+from dfs.s3.uploads import Upload, bases_of, first_uploads, new_upload_id, remove_upload, started_ms, upload_of
 
 PART_SIZE_MIN: Final = 5 * 1024 * 1024  # of every part but the last
 PAGE_MAX: Final = 1000  # parts or uploads in a listing
@@ -88,11 +88,9 @@ def create_multipart_upload(context: Context) -> Response:
             context.require_bucket()
         else:
             check_put(context, context.bucket, request.key, 0, revision)
-    owner = context.account.record.key_id
-    upload_id = new_upload_id(now_ms, owner)
-    context.client.objects(_base(context)).put(
-        f"{UPLOADS}/{upload_name(request.key, upload_id)}/", b"", attributes=upload.attributes(), version=ABSENT
-    )
+    upload_id = new_upload_id(now_ms, context.account.record.key_id)
+    directory = _upload_key(context, _bases(context, context.account.reload())[0], upload_id)
+    context.bucket.put(directory, b"", attributes=upload.attributes(), version=ABSENT)
     headers = {"x-amz-checksum-algorithm": algorithm.upper(), "x-amz-checksum-type": kind} if algorithm else {}
     result = fields(Bucket=request.bucket, Key=request.key, UploadId=upload_id)
     return document("InitiateMultipartUploadResult", result, headers=headers)
@@ -177,7 +175,7 @@ def _complete(context: Context, listed: Sequence[Element]) -> FileStatus:
             with write_condition(context) as revision:
                 if context.request.key.endswith("/"):
                     status = context.bucket.put(context.request.key, b"", attributes=attributes, version=revision)
-                    remove_upload(context.client, _base(context), directory.path)
+                    _remove(context, directory)
                     return status
                 return context.bucket.compose(
                     context.request.key,
@@ -243,7 +241,7 @@ def _joined_metadata(context: Context, upload: Upload, statuses: Sequence[FileSt
 
 @_hiding_paths
 def abort_multipart_upload(context: Context) -> Response:
-    remove_upload(context.client, _base(context), _find_upload(context)[0].path)
+    _remove(context, _find_upload(context)[0])
     return Response(204)
 
 
@@ -295,7 +293,10 @@ def list_multipart_uploads(context: Context) -> Response:
     prefix, delimiter = request.query.get("prefix", ""), request.query.get("delimiter", "")
     key_marker, id_marker = request.query.get("key-marker", ""), request.query.get("upload-id-marker", "")
     limit = min(request.number("max-uploads", PAGE_MAX), PAGE_MAX)
-    found = first_uploads(context.client, _base(context), prefix, delimiter, (key_marker, id_marker), limit + 1)
+    selection = prefix, delimiter, (key_marker, id_marker), limit + 1
+    found = sorted(
+        {it for base in _listed_bases(context, prefix) for it in first_uploads(context.client, base, *selection)}
+    )
     page, owner = found[:limit], context.owner("Initiator") + context.owner() + fields(StorageClass="STANDARD")
     head = fields(
         Bucket=request.bucket,
@@ -318,15 +319,40 @@ def list_multipart_uploads(context: Context) -> Response:
     return document("ListMultipartUploadsResult", head, *uploads, *prefixes)
 
 
-def _base(context: Context) -> str:
-    return context.visible_root(context.bucket.root)
+def _listed_bases(context: Context, prefix: str) -> list[str]:
+    """Return the bases that can hold uploads with a prefix and that the key may list, or else those it may not."""
+    grants, start = context.account.reload().grants, f"{context.bucket.root}/{prefix}"
+    bases = [
+        it for it in bases_of(grants, context.bucket.root) if f"{it}/".startswith(start) or start.startswith(f"{it}/")
+    ]
+    return [base for base in bases if grants.rights_at(base) & KeyRights.LIST] or bases
+
+
+def _bases(context: Context, key: KeyRecord) -> list[str]:
+    """Return the bases for the request's object, innermost first. An upload may be older than the inner grants."""
+    return bases_of(key.grants.covering(context.directory), context.bucket.root)[::-1] or [context.bucket.root]
+
+
+def _upload_key(context: Context, base: str, upload_id: str) -> str:
+    path = f"{base}/{UPLOADS}/{upload_name(context.request.key, upload_id)}/"
+    return path.removeprefix(f"{context.bucket.root}/")
+
+
+def _remove(context: Context, directory: FileStatus) -> None:
+    remove_upload(context.client, paths.parent(paths.parent(directory.path)), directory.path)
 
 
 def _find_upload(context: Context) -> tuple[FileStatus, Upload]:
     upload_id, key = context.request.query["uploadId"], context.request.key
-    with suppress(NotFound):
-        if UPLOAD_ID.fullmatch(upload_id):
-            directory = context.client.objects(_base(context)).head(f"{UPLOADS}/{upload_name(key, upload_id)}/")
+
+    def candidates() -> Iterator[str]:
+        known = _bases(context, context.account.record) if context.account.roots_in(context.directory) else []
+        yield from known
+        yield from (base for base in _bases(context, context.account.reload()) if base not in known)
+
+    for base in candidates() if UPLOAD_ID.fullmatch(upload_id) else ():
+        with suppress(NotFound):
+            directory = context.bucket.head(_upload_key(context, base, upload_id))
             if (upload := upload_of(directory)) and upload.key == key:
                 return directory, upload
     context.require_bucket()
@@ -365,4 +391,4 @@ def _is_own(context: Context) -> bool:
 
 def _may_change(context: Context) -> bool:
     """Whether to ask for parts to be replaced and removed. Without an owner, that needs the write right."""
-    return context.account.may_replace or bool(owner_of(context.request.query["uploadId"]))
+    return context.may_replace or bool(owner_of(context.request.query["uploadId"]))

@@ -22,7 +22,6 @@ from dfs.http.messages import Continuation, Response
 from dfs.http.pieces import PIECE_SIZE_MIN, Pieces
 from dfs.net.parts import FileStatus
 from dfs.net.stamps import stored_stamp
-from dfs.s3.accounts import Account
 from dfs.s3.context import Context
 from dfs.s3.handlers.lifecycle import expiration_header
 from dfs.s3.handlers.lookups import (
@@ -72,7 +71,7 @@ def get_object(context: Context) -> Response:
     _check_part_number(context.request)
     with no_such_key(context):
         file = open_version(context)
-    return _download(context.account, file, *_response(context, file.status))
+    return _download(context, file, *_response(context, file.status))
 
 
 async def begin_get_object(context: Context) -> Response | Continuation:
@@ -88,7 +87,7 @@ async def begin_get_object(context: Context) -> Response | Continuation:
     response, selected = _response(context, file.status)
     content = inline_bytes(file) if selected else b""
     if content is None:
-        return partial(_download, context.account, file, response, selected)
+        return partial(_download, context, file, response, selected)
     response.body = bytes(content[selected.start : selected.stop])
     return response
 
@@ -97,17 +96,17 @@ def _bucket_path(context: Context) -> str:
     return paths.join(context.settings.root, context.request.bucket)
 
 
-def _download(account: Account, file: DfsFile, response: Response, selected: range) -> Response:
-    """Add the body to a response, which continues for as long as the access key is valid.
+def _download(context: Context, file: DfsFile, response: Response, selected: range) -> Response:
+    """Add the body to a response, which continues for as long as the access key may read the object.
 
     Reads at an offset start no readahead, so the file holds nothing that must be closed.
     """
     if len(selected) >= REOPEN_SIZE:
-        file = core_of(account.node).transfers.adopt(file)
+        file = core_of(context.account.node).transfers.adopt(file)
     if len(selected) <= PIECE_SIZE_MIN:
         response.body = file.read_at(selected.start, len(selected))
     else:
-        response.body = Pieces(file.read_at, selected, account.check_active)
+        response.body = Pieces(file.read_at, selected, context.check_download)
     return response
 
 

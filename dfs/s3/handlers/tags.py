@@ -35,7 +35,7 @@ def _set_object_tags(context: Context, tags: Tags) -> FileStatus:
     for _ in range(ATTEMPTS_MAX):
         with no_such_key(context), suppress(Conflict):
             status = head_version(context)
-            if tags == tags_of(status) and context.account.may_replace:
+            if tags == tags_of(status) and context.may_replace:
                 return status  # storing them again would postpone the object's expiry
             if status.kind is not Kind.FILE or status.link_count <= 1:
                 _store_tags(context, status, tags)

@@ -36,7 +36,7 @@ def put_bucket_versioning(context: Context) -> Response:
     requested, old = _requested_state(context.payload.read(DOCUMENT_SIZE_MAX)), context.versioning().state
     if requested is VersioningState.SUSPENDED and not old:
         # Programs send this for buckets that need no versions. It must neither fail nor lead to delete markers.
-        if may_configure(context.account.record, context.bucket.root):
+        if may_configure(context.account.reload(), context.bucket.root):
             context.store_setting("suspended", b"")
     elif requested not in (None, old):
         set_versioning(context, inode, requested)
@@ -79,7 +79,7 @@ def set_versioning(
     retention: DefaultRetention | None = None,
 ) -> None:
     """Change the settings of the bucket. S3 has no bypass header for this, so the govern right suffices."""
-    bypass = retention is not None and context.account.may_govern
+    bypass = retention is not None and context.may_govern
     try:
         context.client.versioning.set(
             context.bucket.root, state, enable_locks=enable_locks, retention=retention, bypass=bypass, inode=inode

@@ -79,6 +79,7 @@ def store(
         return tree.put(key, b"", attributes=received().attributes(tags), version=revision), received()
     if payload.declared_size is not None and payload.declared_size <= SMALL_SIZE:
         content = payload.read(SMALL_SIZE, algorithm=algorithm)
+        context.check_public()
         with _checked_if_full(context, tree, key, len(content), revision):
             status = tree.put(key, content, attributes=received().attributes(tags), version=revision, lock=lock)
         return status, received()
@@ -88,6 +89,7 @@ def store(
     writer.is_checked = size > SMALL_SIZE  # a body of unknown size was checked as if it were empty
     try:
         for piece in payload.pieces(BODY_SIZE_MAX, algorithm=algorithm):
+            context.check_public()
             writer.write(piece)
         writer.close()
         writer.commit(attributes=received().attributes(tags))
@@ -123,7 +125,7 @@ def unconditional_revision(context: Context) -> int:
     Without the write right, a directory must be put as absent.
     """
     is_file = not context.request.key.endswith("/")
-    return 0 if context.account.may_replace or is_file else ABSENT
+    return 0 if context.may_replace or is_file else ABSENT
 
 
 @contextmanager
@@ -148,7 +150,7 @@ def write_condition(context: Context) -> Iterator[int]:
             raise  # the error has another cause
         if is_conditional:
             check_write(headers, _etag(current))
-        if not context.account.may_replace:
+        if not context.may_replace:
             raise S3Error("AccessDenied", "The key exists, and the access key lacks the write right.") from None
         raise S3Error("ConditionalRequestConflict", "The object changed during the request; try again.") from None
 

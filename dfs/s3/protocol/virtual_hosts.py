@@ -27,6 +27,9 @@ from dfs.s3.protocol.request import S3Request, is_dns_compatible
 CACHE_S: Final = 5  # how long the gateway remembers whether a bucket with the name of a host exists
 CACHE_SIZE: Final = 256
 LABELS_MAX: Final = 8  # of a bucket name in a host name; each costs a lookup
+PUT_WITHOUT_KEY: Final = (
+    "A PUT without a key creates a bucket; virtual-hosted addresses need the gateway option --domain."
+)
 _IPV4: Final = re.compile(r"[0-9]+(\.[0-9]+){3}")
 _BUCKET_PARAMETERS: Final = ("list-type", "delimiter", "marker", "max-keys", "encoding-type", "location", "uploads")
 _OBJECT_PARAMETERS: Final = ("uploadId", "partNumber")

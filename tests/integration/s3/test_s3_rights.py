@@ -1,11 +1,15 @@
-"""Multipart uploads of keys with few rights, refusals before the body, and backups with an append key."""
+"""Keys with few rights or several grants: multipart uploads, refusals before the body, and backups."""
 
 import hashlib
+import http.client
 import itertools
+import json
 import os
+import random
 import shutil
 import socket
 import subprocess
+from contextlib import ExitStack, closing, suppress
 from unittest import mock
 
 import pytest
@@ -14,7 +18,7 @@ from botocore.exceptions import ClientError
 from dfs.client.object_metadata.record import Metadata
 from dfs.rules.upload_names import upload_name
 from dfs.s3 import uploads
-from dfs.testing.cluster import ClusterUnderTest
+from dfs.testing.cluster import ClusterUnderTest, wait_until
 from tests.support.frontends.s3 import error_code, new_credentials, running_gateway
 
 pytestmark = pytest.mark.long
@@ -211,3 +215,251 @@ def test_rclone_makes_a_backup_that_it_cannot_destroy(gateway, client, bucket, k
     stored = {path: client.read_file(path)[1] for path, status in client.walk(f"/{bucket}") if status.extent_count}
     expected = {"monday/small": b"one", "tuesday/small": b"changed", "monday/large": large, "tuesday/large": large}
     assert stored == {f"/{bucket}/{name}": content for name, content in expected.items()}
+
+
+# --- several grants
+
+OWNER = "read,list,write"
+DIRECTORIES = ("p", "p/a", "p/a/x", "p/a/y", "p/ab", "p/c", "q", "q/a", "r")
+RIGHTS = ("read", "list", "append", "write", "read,list", "read,list,append", OWNER, OWNER)
+
+
+class Person:
+    """An access key, and a naive model of its grants. Paths start with the bucket."""
+
+    def __init__(self, client, path, rights):
+        self.client, self.name, self.grants = client, f"key-{next(_numbers)}", {}
+        self.credentials = new_credentials(client, self.name, f"/{path}", rights)
+        self.grant(path, rights)
+
+    def grant(self, path, rights):
+        self.client.keys.grant(self.name, f"/{path}", rights)
+        self.grants[path] = {*rights.split(","), *(["append"] if "write" in rights else [])}
+
+    def remove(self, path):
+        self.client.keys.remove_grant(self.name, f"/{path}")
+        del self.grants[path]
+
+    def rights(self, path):
+        return {right for root, rights in self.grants.items() if f"{path}/".startswith(f"{root}/") for right in rights}
+
+    def below(self, path):
+        return [root for root in self.grants if root.startswith(f"{path}/")]
+
+    def sees(self, path):
+        return bool(self.rights(path) or self.below(path))
+
+
+def named(path):
+    bucket, _, key = path.partition("/")
+    return {"Bucket": bucket, "Key": key}
+
+
+def allowed(call, **arguments):
+    """Return the response of a call, or None if it is denied."""
+    try:
+        return call(**arguments)
+    except ClientError as error:
+        if error.response["Error"]["Code"] not in ("AccessDenied", "403"):
+            raise
+        return None
+
+
+def public_policy(bucket):
+    resources = [f"arn:aws:s3:::{bucket}", f"arn:aws:s3:::{bucket}/*"]
+    actions = ["s3:GetObject", "s3:PutObject", "s3:ListBucket"]
+    return json.dumps({"Statement": [{"Effect": "Allow", "Principal": "*", "Action": actions, "Resource": resources}]})
+
+
+def check_listings(s3, person, directory, directories):
+    bucket, prefix = named(f"{directory}/").values()
+    inside = [it for it in directories if f"{it}/".startswith(f"{directory}/")]
+    files = sorted(named(f"{it}/f")["Key"] for it in inside if "list" in person.rights(it))
+    may_list = "list" in person.rights(directory)
+    may_walk = may_list or (
+        person.below(directory) and all("list" in person.rights(it) for it in person.below(directory))
+    )
+
+    page = allowed(s3.list_objects_v2, Bucket=bucket, Prefix=prefix)
+    assert (page and [it["Key"] for it in page.get("Contents", ())]) == (files if may_walk else None)
+    page = allowed(s3.list_object_versions, Bucket=bucket, Prefix=prefix)
+    assert (page and [it["Key"] for it in page["Versions"]]) == (files if may_list else None)
+    page = allowed(s3.list_objects_v2, Bucket=bucket, Prefix=prefix, Delimiter="/")
+    assert bool(page) == bool(may_list or person.below(directory))
+    if page:
+        children = [
+            it
+            for it in inside
+            if it.rpartition("/")[0] == directory and (may_list or it in person.grants or person.below(it))
+        ]
+        assert [f"{bucket}/{it['Prefix']}" for it in page.get("CommonPrefixes", ())] == [f"{it}/" for it in children]
+        assert [it["Key"] for it in page.get("Contents", ())] == [f"{prefix}f"] * may_list
+
+
+def check_objects(s3, person, directory, source):
+    rights, old, new = person.rights(directory), named(f"{directory}/f"), named(f"{directory}/new")
+    may_copy = "append" in rights and "read" in person.rights(source)
+    assert bool(allowed(s3.head_object, **old)) == bool(rights)
+    got = allowed(s3.get_object, **old)
+    assert (got and got["Body"].read()) == (b"old" if "read" in rights else None)
+    assert bool(allowed(s3.put_object, **old, Body=b"old")) == ("write" in rights)
+    assert bool(allowed(s3.copy_object, **new, CopySource=f"{source}/f")) == may_copy
+    assert bool(allowed(s3.delete_object, **new)) == ("write" in rights)
+    person.client.objects(f"/{new['Bucket']}").delete_many([new["Key"]])
+    upload = allowed(begin, s3=s3, bucket=new["Bucket"], key=new["Key"])
+    assert bool(upload) == ("append" in rights)
+    if upload:
+        assert bool(allowed(s3.upload_part_copy, **upload, PartNumber=1, CopySource=f"{source}/f")) == may_copy
+    return upload
+
+
+@pytest.mark.parametrize("seed", [0])
+def test_random_grants_match_a_naive_model(gateway, client, seed):
+    """Each round changes the grants and does not wait, so the gateway starts with a stale record of the key."""
+    rand, directories = random.Random(seed), [f"model{seed}{it}" for it in DIRECTORIES]
+    for directory in directories:
+        client.make_directory(f"/{directory}")
+        client.put(b"old", f"/{directory}/f")
+    buckets = [it for it in directories if "/" not in it]
+    person = Person(client, rand.choice(directories), rand.choice(RIGHTS))
+    with gateway.boto3(person.credentials) as s3:
+        for _ in range(6):
+            for path in rand.sample(directories, 2):
+                person.grant(path, rand.choice(RIGHTS))
+            for path in rand.sample(sorted(person.grants), max(0, len(person.grants) - rand.randint(2, 4))):
+                person.remove(path)
+            begun = []
+            for directory in rand.sample(directories, len(directories)):
+                if upload := check_objects(s3, person, directory, rand.choice([*person.grants, *buckets[:1]])):
+                    begun.append((directory, upload))
+                check_listings(s3, person, directory, directories)
+            assert [it["Name"] for it in s3.list_buckets()["Buckets"]] == list(filter(person.sees, buckets))
+            for bucket in buckets:
+                assert bool(allowed(s3.head_bucket, Bucket=bucket)) == person.sees(bucket)
+                assert bool(allowed(s3.get_bucket_versioning, Bucket=bucket)) == person.sees(bucket)
+                tagging = {"Bucket": bucket, "Tagging": {"TagSet": [{"Key": "k", "Value": "v"}]}}
+                assert bool(allowed(s3.put_bucket_tagging, **tagging)) == ({*OWNER.split(",")} <= person.rights(bucket))
+                page = allowed(s3.list_multipart_uploads, Bucket=bucket)
+                assert page or not any("list" in person.rights(it) for it in (bucket, *person.below(bucket)))
+                assert [it["Key"] for it in (page or {}).get("Uploads", ())] == sorted(
+                    it["Key"] for path, it in begun if it["Bucket"] == bucket and "list" in person.rights(path)
+                )
+            for directory, upload in begun:
+                if rand.random() < 0.5:
+                    s3.abort_multipart_upload(**upload)
+                    continue
+                s3.complete_multipart_upload(
+                    **upload, **parts(s3.upload_part(**upload, PartNumber=1, Body=b"new")["ETag"])
+                )
+                assert client.read_file(f"/{directory}/new")[1] == b"new"
+                client.delete(f"/{directory}/new")
+            assert not [path for it in buckets for path, _ in client.walk(f"/{it}") if ".s3-uploads" in path]
+
+
+def test_an_upload_outlasts_other_grants_and_is_never_left_behind(gateway, client, bucket, key_with):
+    person = Person(client, bucket, OWNER)
+    with gateway.boto3(person.credentials) as s3:
+        outer = begin(s3, bucket, "a/outer")
+        for name in "abc":
+            person.grant(f"{bucket}/{name}", "list,append")
+        inner, *_ = (begin(s3, bucket, f"{name}/inner") for name in "abc")
+        pages = s3.get_paginator("list_multipart_uploads").paginate(Bucket=bucket, MaxUploads=1)
+        assert list(pages.search("Uploads[].Key")) == ["a/inner", "a/outer", "b/inner", "c/inner"]
+        for upload, ended in ((outer, f"{bucket}/c"), (inner, bucket)):
+            etag = s3.upload_part(**upload, PartNumber=1, Body=b"part")["ETag"]
+            person.remove(ended)
+            s3.complete_multipart_upload(**upload, **parts(etag))
+    with gateway.boto3(key_with("append", f"/{bucket}/a")) as other:
+        upload = begin(other, bucket, "a/other")
+        person.remove(f"{bucket}/a")
+        other.abort_multipart_upload(**upload)
+    uploads.expire_uploads(client, "/", 2**62)
+    left = [path.removeprefix(f"/{bucket}/") for path, _ in client.walk(f"/{bucket}") if path != f"/{bucket}"]
+    assert left == ["a", "a/inner", "a/outer", "b", "c"]
+
+
+def test_a_deny_and_the_govern_right_apply_per_grant(gateway, client, bucket, key_with):
+    person = Person(client, f"{bucket}-home", f"{OWNER},govern")
+    deny = {"Effect": "Deny", "Principal": "*", "Action": ["s3:GetObject", "s3:DeleteBucketPolicy"]}
+    policy = json.dumps({"Statement": [deny | {"Resource": [f"arn:aws:s3:::{bucket}", f"arn:aws:s3:::{bucket}/*"]}]})
+    with gateway.boto3(key_with(OWNER)) as owner, gateway.boto3(person.credentials) as s3:
+        owner.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
+        owner.put_object_lock_configuration(Bucket=bucket, ObjectLockConfiguration={"ObjectLockEnabled": "Enabled"})
+        locked = {"ObjectLockMode": "GOVERNANCE", "ObjectLockRetainUntilDate": "2099-01-01"}
+        versions = [
+            {"Key": key, "VersionId": owner.put_object(Bucket=bucket, Key=key, **lock)["VersionId"]}
+            for key, lock in (("a/locked", locked), ("b/locked", locked), ("b/free", {}))
+        ]
+        owner.put_bucket_policy(Bucket=bucket, Policy=policy)
+        for call, arguments in ((s3.get_object, {"Key": "b/free"}), (s3.delete_bucket_policy, {})):
+            with pytest.raises(ClientError, match="has no rights on"):
+                call(Bucket=bucket, **arguments)
+        person.grant(f"{bucket}/a", "write,govern")
+        person.grant(f"{bucket}/b", "read,write")
+        assert error_code(s3.get_object, Bucket=bucket, Key="b/free") == "AccessDenied"
+        assert s3.get_bucket_versioning(Bucket=bucket)["Status"] == "Enabled"
+        done = s3.delete_objects(Bucket=bucket, Delete={"Objects": versions}, BypassGovernanceRetention=True)
+        assert [it["Key"] for it in done["Deleted"]] == ["a/locked", "b/free"]
+        person.grant(bucket, OWNER)
+        assert error_code(s3.delete_bucket_policy, Bucket=bucket) == "AccessDenied"
+
+
+def test_public_and_presigned_requests_do_not_reach_other_grants(gateway, client, bucket):
+    person = Person(client, bucket, OWNER)
+    person.grant(home := f"{bucket}-home", OWNER)
+    client.put(b"private", f"/{home}/f")
+    client.symlink(f"/{home}", f"/{bucket}/link")
+    copy = {"x-amz-copy-source": f"{home}/f"}
+    with gateway.boto3(person.credentials) as s3:
+        s3.put_bucket_policy(Bucket=bucket, Policy=public_policy(bucket))
+        url = s3.generate_presigned_url("put_object", {"Bucket": bucket, "Key": "f"}).removeprefix(gateway.url)
+    for target in (url, f"/{bucket}/f"):
+        assert gateway.send("PUT", target, b"data")[0] == 200
+        assert gateway.send("PUT", target, headers=copy)[0] == 403
+    for target in ("/", f"/{home}", f"/{home}/f", f"/{bucket}/link/f", f"/{bucket}?prefix=link/"):
+        assert b"private" not in (answer := gateway.send("GET", target))[2]
+        assert b"<Key>link/f" not in answer[2]
+        assert answer[0] >= 400 or "prefix" in target
+
+
+@pytest.mark.parametrize("is_public", [False, True], ids=["presigned", "public"])
+def test_a_lost_grant_ends_its_transfers_and_no_others(gateway, client, bucket, is_public):
+    """The public bucket's key keeps the rights for the transfers, but may no longer publish it."""
+    size, kept = 48 * MIB, f"{bucket}-kept"
+    person = Person(client, bucket, OWNER)
+    person.grant(kept, OWNER)
+    client.put(bytes(size), f"/{bucket}/old")
+    client.copy(f"/{bucket}/old", f"/{kept}/old")
+    with gateway.boto3(person.credentials) as s3, ExitStack() as stack:
+
+        def target(operation, name, key):
+            url = s3.generate_presigned_url(operation, {"Bucket": name, "Key": key})
+            return f"/{name}/{key}" if is_public else url.removeprefix(gateway.url)
+
+        def start(name):
+            get, put = (
+                stack.enter_context(closing(http.client.HTTPConnection(gateway.address, timeout=60))) for _ in "12"
+            )
+            s3.put_bucket_policy(Bucket=name, Policy=public_policy(name))
+            get.request("GET", target("get_object", name, "old"))
+            put.request("PUT", target("put_object", name, "new"), bytes(size // 2), {"Content-Length": size})
+            return stack.enter_context(get.getresponse()), put
+
+        def finish(download, put):
+            """Return whether the download is complete."""
+            with suppress(OSError):
+                put.send(bytes(size // 2))
+                put.getresponse().read()
+            with suppress(OSError, http.client.IncompleteRead):
+                return len(download.read()) == size
+            return False
+
+        ended, continued = start(bucket), start(kept)
+        if is_public:
+            person.grant(bucket, "read,write")
+        else:
+            person.remove(bucket)
+        assert error_code(s3.delete_bucket_policy, Bucket=bucket) == "AccessDenied"
+        wait_until(lambda: gateway.send("HEAD", target("head_object", bucket, "old"))[0] == 403, 30, "a refusal")
+        assert (finish(*ended), client.exists(f"/{bucket}/new")) == (False, False)
+        assert (finish(*continued), client.stat(f"/{kept}/new").size) == (True, size)

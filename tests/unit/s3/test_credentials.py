@@ -252,6 +252,9 @@ def test_a_section_with_rights_creates_its_key_once(node, lines, root, rights):
     assert (key.key_id, key.name, key.root, KeyRights(key.rights).names) == (credential.key_id, "alice", root, rights)
     with pytest.raises(ConfigError, match="already exists with the rights"):
         described(node, "rights = read")
+    node.keys.grant("alice", root, "append")
+    assert described(node, lines) == (credential,)
+    assert node.keys.list()[0].grants.rights == KeyRights.APPEND
     node.keys.revoke("alice")
     assert described(node, lines) == (credential,)
     assert [it.state for it in node.keys.list()] == [KeyState.REVOKED]

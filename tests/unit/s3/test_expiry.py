@@ -217,6 +217,7 @@ INTERRUPTIONS = {
     "remove the rule": lambda it: it.node.removexattr(it.path, m.RULES_XATTR),
     "change the rule": lambda it: it.set_rule(DAYS.replace("2", "30")),
     "revoke the key": lambda it: it.node.keys.revoke(it.name),
+    "reduce the grant": lambda it: it.node.keys.grant(it.name, it.root, "list,write"),
     "replace the bucket": _swap_bucket,
 }
 
@@ -229,7 +230,7 @@ def test_a_pass_ends_with_the_authority_that_began_it(world, after_listing, inte
     after_listing(lambda: INTERRUPTIONS[interruption](world))
     world.run()
     assert (world.keys(), world.counters.objects) == (["f"], 0)
-    assert world.counters.failures == (interruption == "revoke the key")
+    assert world.counters.failures == (interruption in ("revoke the key", "reduce the grant"))
 
 
 def test_a_failing_bucket_is_reported_and_does_not_stop_the_others(world):

@@ -54,7 +54,7 @@ def test_an_expired_key_and_a_moved_bucket_are_reported(node):
     expired, moved = findings(
         [BucketSetting("/a", "policy", replace(key, expires_ms=5), 5), BucketSetting("/b", "policy", key, 5)]
     )
-    assert ("is expired" in expired[2], "was moved" in moved[2]) == (True, True)
+    assert ("is expired" in expired[2], "no longer" in moved[2]) == (True, True)
 
 
 def test_the_survey_and_its_report_are_bounded(node, monkeypatch):
