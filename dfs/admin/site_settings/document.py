@@ -61,18 +61,20 @@ from dfs.config import decode_text
 from dfs.errors import InvalidArgument
 from dfs.net import messages as m
 from dfs.net.attributes import ID_MAX
+from dfs.net.grants import GRANTS_MAX, GROUPS_MAX, Grants, KeyGrant
 from dfs.net.security.access_key import check_key_name
 from dfs.rules.erasure import Code
 from dfs.rules.quantities import DURATION_MAX_S
 from dfs.s3.key_binding import is_own_key
 
-FORMAT: Final = 3  # the newest one; see `_lowest_format`
+FORMAT: Final = 4  # the newest one; see `_lowest_format`
 FILE_SIZE_MAX: Final = 64 * 2**20  # bytes; 10,000 keys take 2 MiB
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 MILLISECOND: Final = timedelta(milliseconds=1)
 
 _Status = Literal["active", "expired", "disabled", "revoked"]
 _Id = Annotated[int, Meta(ge=0, le=ID_MAX)]
+_Groups = Annotated[tuple[_Id, ...], Meta(max_length=GROUPS_MAX)]
 _Limit = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 Schedules = dict[str, Annotated[int, Meta(ge=1, le=m.SCHEDULE_KEEP_MAX)]]  # the snapshots to keep, by period
 
@@ -81,8 +83,17 @@ class _Record(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defa
     pass
 
 
+class Grant(_Record, frozen=True):
+    rights: str  # comma-separated
+    groups: _Groups = ()
+
+
 class Key(_Record, frozen=True):
-    """An access key. Reusing its ID could revive an old secret, so only a key that a gateway finds by ID has one."""
+    """An access key. Reusing its ID could revive an old secret, so only a key that a gateway finds by ID has one.
+
+    `path`, `rights` and `groups` are its first grant, and `grants` the others by path. `grants` is None for a key that
+    `dfs key grant` has never changed, which cannot see the ancestors of its directory.
+    """
 
     path: str
     rights: str  # comma-separated
@@ -90,6 +101,16 @@ class Key(_Record, frozen=True):
     expires: Annotated[datetime, Meta(tz=True)] | None = None
     owner: tuple[_Id, _Id] | None = None
     id: Annotated[str, Meta(pattern="^([0-9a-f]{32})?$")] = ""
+    groups: _Groups = ()
+    grants: Annotated[dict[str, Grant], Meta(max_length=GRANTS_MAX - 1)] | None = None
+
+    @property
+    def all_grants(self) -> dict[str, Grant]:
+        return {self.path: Grant(self.rights, self.groups), **(self.grants or {})}
+
+    def rights_at(self, path: str) -> m.KeyRights:
+        grants = (KeyGrant(at, parse_rights(it.rights)) for at, it in self.all_grants.items())
+        return m.KeyRights(Grants(grants, shows_ancestors=False).rights_at(path))
 
     @property
     def expires_ms(self) -> int:
@@ -177,6 +198,8 @@ def encode(settings: SiteSettings) -> bytes:
 
 def _lowest_format(settings: SiteSettings) -> int:
     """Return the first format that has these settings. Releases 0.5, 0.6 and 0.7 read up to formats 1, 2 and 3."""
+    if any(key.grants is not None for key in settings.keys.values()):
+        return 4
     versioning = [it.versioning for it in settings.directories.values() if it.versioning]
     if any(it.allow_compliance_days for it in versioning):
         return 3
@@ -234,14 +257,22 @@ def _key(name: str, entry: object) -> Key:
         *others, last = get_args(_Status)
         raise ValueError(f"unknown status {status[:40]!r}; use {', '.join(others)} or {last}")
     key = msgspec.convert(entry, Key)
-    _check_path(key.path)
     if key.id and not is_own_key(name, bytes.fromhex(key.id)):
         raise ValueError("only a key that an S3 gateway has created can have an `id`; remove it")
-    rights = parse_rights(key.rights)
+    if key.path in (key.grants or ()):
+        raise ValueError(f"{paths.shown(key.path)} is the key's `path`; remove it from `grants`")
+    grants = {path: _grant(path, grant) for path, grant in key.all_grants.items()}
+    first, expires = grants.pop(key.path), key.expires and EPOCH + key.expires_ms * MILLISECOND
+    further = None if key.grants is None and not key.groups else grants
+    return replace(key, rights=first.rights, expires=expires, groups=first.groups, grants=further)
+
+
+def _grant(path: str, grant: Grant) -> Grant:
+    _check_path(path)
+    rights = parse_rights(grant.rights)
     if rights & m.KeyRights.WRITE:
         rights |= m.KeyRights.APPEND
-    expires = key.expires and EPOCH + key.expires_ms * MILLISECOND
-    return replace(key, rights=",".join(rights.names), expires=expires)
+    return Grant(",".join(rights.names), tuple(sorted({*grant.groups})))
 
 
 def _directory(path: str, entry: object) -> Directory:

@@ -1,7 +1,7 @@
 """Decide how to apply saved settings to a cluster. Pure.
 
-A plan removes nothing, weakens no lock, and changes no existing access key. After any part of it was applied, a new
-plan has the rest.
+A plan removes nothing, weakens no lock, and changes an existing access key only by adding grants. After any part of it
+was applied, a new plan has the rest.
 
 Keys are matched by name, and a created key has a new ID and secret. Only a gateway's key `s3-ID` keeps its ID, because
 gateways find it by that. If the file has it as revoked, the plan creates a revoked key with that ID, so gateways must
@@ -11,12 +11,13 @@ start afterwards. Credentials that an operator chose stay refused in a cluster t
 import enum
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from dfs import paths
 from dfs.admin.site_settings.bucket_forms import STORED_KINDS, saved_form, stored_form
 from dfs.admin.site_settings.document import (
     Directory,
+    Grant,
     Key,
     Lifecycle,
     Policy,
@@ -39,6 +40,7 @@ from dfs.s3.protocol.bucket_policy import parse_policy
 from dfs.s3.protocol.errors import S3Error
 
 KEY: Final = "key"
+GRANT: Final = "grant"
 KEY_FILE: Final = "key-file"
 TOMBSTONE: Final = "tombstone"  # a revoked key that exists only to occupy its ID
 
@@ -52,9 +54,18 @@ class Action(enum.StrEnum):
     BLOCKED = "blocked"  # the cluster will differ from the file
 
 
+class NamedGrant(NamedTuple):
+    key: str
+    path: str
+    grant: Grant
+
+
 @dataclass(frozen=True, slots=True)
 class Step:
-    """`kind` is `KEY`, `KEY_FILE`, `TOMBSTONE` or a field of `Directory`. `name` is the name of a key or a path."""
+    """`kind` is `KEY`, `GRANT`, `KEY_FILE`, `TOMBSTONE` or a field of `Directory`.
+
+    `name` is the name of a key, a path, or `KEY:PATH` for a grant.
+    """
 
     kind: str
     name: str
@@ -83,6 +94,7 @@ class Target:
     key_problem: str = ""  # why no key can be created
     key_files: Mapping[str, bool] | None = None  # whether each existing file holds its key; None without a directory
     key_ids: Mapping[str, bytes] = field(default_factory=dict)  # of the keys that are not revoked
+    reduced_keys: Collection[str] = ()  # those that have lost rights here
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,10 +108,13 @@ class Consent:
 def make_plan(saved: SiteSettings, target: Target, consent: Consent) -> list[Step]:
     """Return a step for each setting of the file or the cluster, in the order in which to apply them."""
     present, steps, keys = target.settings, list[Step](), dict[str, Step]()
+    blocked: dict[str, list[str]] = {}  # the paths of each key's blocked grants
     for name in sorted(saved.keys.keys() | present.keys.keys()):
         if name in saved.keys:
             step = keys[name] = _key_step(name, saved.keys[name], target, consent)
-            steps += [step, *_key_file_steps(step, target), *_tombstone_steps(step, target)]
+            grants = [*_grant_steps(step, target, consent)]
+            steps += [step, *grants, *_key_file_steps(step, target), *_tombstone_steps(step, target)]
+            blocked[name] = [it.value.path for it in grants if it.action is Action.BLOCKED]
         elif (key := present.keys[name]).status != "revoked":
             steps.append(Step(KEY, name, key, _key_text(key), Action.KEEP))
     for path in sorted(saved.directories.keys() | present.directories.keys()):
@@ -107,7 +122,7 @@ def make_plan(saved: SiteSettings, target: Target, consent: Consent) -> list[Ste
         for kind in Directory.__struct_fields__:
             new, old = getattr(theirs, kind), getattr(ours, kind)
             if new is not None:
-                steps.append(_directory_step(kind, path, new, old, target, keys, consent))
+                steps.append(_directory_step(kind, path, new, old, target, keys, blocked, consent))
             elif old is not None:
                 steps.append(Step(kind, path, old, _TEXTS[kind](old), Action.KEEP))
     return steps
@@ -137,7 +152,7 @@ def _key_step(name: str, key: Key, target: Target, consent: Consent) -> Step:
             return step.to(Action.BLOCKED, reason)
         note = "a key of this name was revoked here; S3 credentials that were chosen for it stay refused"
         return step if known is None else step.to(Action.CREATE, note)
-    if (known.path, known.owner) != (key.path, key.owner) or not _has_same_rights(known, key):
+    if not _is_same_key(known, key):
         return step.to(Action.BLOCKED, f"another key has this name here: {_key_text(known)}")
     if known.status == "disabled":
         return step.to(Action.BLOCKED, f"it is disabled here; review it, and run: dfs key enable {name}")
@@ -147,10 +162,39 @@ def _key_step(name: str, key: Key, target: Target, consent: Consent) -> Step:
     return step.to(Action.UNCHANGED)
 
 
-def _has_same_rights(known: Key, key: Key) -> bool:
-    """Whether a gateway's own key has the govern right depends only on the release that created it."""
+def _is_same_key(known: Key, key: Key) -> bool:
+    """Whether two keys of one name match, apart from the differences that `_grant_steps` reports."""
+    if known.owner != key.owner or known.all_grants.keys().isdisjoint(key.all_grants):
+        return False
+    if known.grants is not None or key.grants is not None:
+        return True
+    # Whether a gateway's own key has the govern right depends only on the release that created it.
     difference = parse_rights(known.rights) ^ parse_rights(key.rights)
     return not difference or (difference == m.KeyRights.GOVERN and bool(key.id) and key.id == known.id)
+
+
+def _grant_steps(key: Step, target: Target, consent: Consent) -> Iterator[Step]:
+    """The first grant is set too, which gives a new key its groups and shows it the ancestors."""
+    name, known = key.name, target.settings.keys[key.name] if key.action is Action.UNCHANGED else key.value
+    if key.action not in (Action.CREATE, Action.UNCHANGED) or (key.value.grants is None and known.grants is None):
+        return
+    saved, present = key.value.all_grants, {} if key.action is Action.CREATE else known.all_grants
+    for path, grant in {**present, **saved}.items():
+        step = Step(GRANT, f"{name}:{path}", NamedGrant(name, path, grant), _grant_text(grant))
+        command, here = f"dfs key grant {name} {shell_quote(path)}", present.get(path)
+        if path not in saved:
+            yield step.to(Action.KEEP, f"to remove it, run: {command} --remove")
+        elif here == grant and known.grants is not None:
+            yield step.to(Action.UNCHANGED)
+        elif here is not None and (known.grants is not None or here.rights != grant.rights):
+            groups = "".join(f" --group {gid}" for gid in grant.groups or ["''"])
+            remedy = f"{command} --rights {grant.rights}{groups}"
+            yield step.to(Action.BLOCKED, f"it is {_grant_text(here)} here; to change that, run: {remedy}")
+        elif name in target.reduced_keys and not consent.revoked_keys:
+            yield step.to(Action.BLOCKED, "it may have been removed here; --recreate-revoked grants it again")
+        else:
+            reason = _why_missing(path, target) or _why_mirrored(path, target)
+            yield step.to(Action.BLOCKED, reason) if reason else step
 
 
 def _key_file_steps(key: Step, target: Target) -> Iterator[Step]:
@@ -188,7 +232,14 @@ def _file_taken(key: str) -> str:
 
 
 def _directory_step(
-    kind: str, path: str, new: Any, old: Any, target: Target, keys: Mapping[str, Step], consent: Consent
+    kind: str,
+    path: str,
+    new: Any,
+    old: Any,
+    target: Target,
+    keys: Mapping[str, Step],
+    blocked: Mapping[str, Collection[str]],
+    consent: Consent,
 ) -> Step:
     if kind == "quota" and old is not None:
         new = Quota(new.names or old.names, new.stored_size or old.stored_size)
@@ -206,7 +257,7 @@ def _directory_step(
     if kind == "versioning":
         reason = reason or _why_not_versioned(path, new, old, target)
     if acts_as_key:
-        reason = reason or _why_key_is_unusable(new.key, keys)
+        reason = reason or _why_key_is_unusable(path, new.key, keys, blocked.get(new.key, ()))
     if reason:
         return step.to(Action.BLOCKED, reason)
     notes = [] if old is None else [f"replaces: {_TEXTS[kind](old)}"]
@@ -280,17 +331,19 @@ def _why_ineffective(bucket: str, name: str | None, keys: Mapping[str, Step]) ->
         return "it has no effect, because the key that set it is revoked"
     if name in keys and keys[name].action is Action.SKIP:
         return f"it has no effect, because its key {name} is not active"
-    if name in keys and not paths.is_below(bucket, keys[name].value.path):
+    if name in keys and not keys[name].value.rights_at(bucket):
         return f"it has no effect, because the bucket is outside the directory of its key {name}"
     return ""
 
 
-def _why_key_is_unusable(name: str, keys: Mapping[str, Step]) -> str:
+def _why_key_is_unusable(bucket: str, name: str, keys: Mapping[str, Step], blocked_grants: Collection[str]) -> str:
     if name not in keys:
         return f"its key {paths.shown(name)} is not in the file"
     if keys[name].action is Action.BLOCKED:
         return f"its key {name} is blocked"
-    if OWNER_RIGHTS not in parse_rights(keys[name].value.rights):
+    if any(paths.is_below(bucket, path) for path in blocked_grants):
+        return f"the grant of its key {name} is blocked"
+    if OWNER_RIGHTS not in keys[name].value.rights_at(bucket):
         return f"its key {name} needs the rights read, list and write"
     return ""
 
@@ -336,7 +389,12 @@ def _expiry_text(key: Key) -> str:
 def _key_text(key: Key) -> str:
     owner = " as {}:{}".format(*key.owner) if key.owner else ""
     until = f" until {_expiry_text(key)}" if key.expires_ms else ""
-    return f"{key.rights} on {paths.shown(key.path)}{owner}{until}"
+    more = f" and {count_text(len(key.grants), 'more grant')}" if key.grants else ""
+    return f"{key.rights} on {paths.shown(key.path)}{more}{owner}{until}"
+
+
+def _grant_text(grant: Grant) -> str:
+    return grant.rights + "".join(f" +group {gid}" for gid in grant.groups)
 
 
 def _quota_text(quota: Quota) -> str:

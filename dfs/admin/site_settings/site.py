@@ -21,6 +21,7 @@ from dfs.admin.site_settings.document import (
     MILLISECOND,
     Directory,
     Erasure,
+    Grant,
     Key,
     Lifecycle,
     Policy,
@@ -28,7 +29,7 @@ from dfs.admin.site_settings.document import (
     SiteSettings,
     Versioning,
 )
-from dfs.admin.site_settings.plan import KEY, KEY_FILE, TOMBSTONE, Step, Target, key_file_name, name_by_id
+from dfs.admin.site_settings.plan import GRANT, KEY, KEY_FILE, TOMBSTONE, Step, Target, key_file_name, name_by_id
 from dfs.admin.site_settings.versioning import default_retention, saved_versioning
 from dfs.client import DfsClient
 from dfs.config import ClusterConfig
@@ -53,7 +54,7 @@ def read_settings(node: DfsClient) -> SiteSettings:
 def observe(node: DfsClient, saved: SiteSettings, key_dir: Path | None, config: ClusterConfig | None) -> Target:
     """Return the facts for the plan that applies `saved`."""
     _check_client(node)
-    named = {*saved.directories, *(key.path for key in saved.keys.values())}
+    named = {*saved.directories, *(path for key in saved.keys.values() for path in key.all_grants)}
     mirrors = [*node.snapshots.mirrors()]
     named.update(source for mirror in mirrors if (source := mirror.source.partition(":")[2]))
     directories = {path: status for path in named if (status := _directory(node, path))}
@@ -66,7 +67,8 @@ def observe(node: DfsClient, saved: SiteSettings, key_dir: Path | None, config: 
         key_problem = error.message
     key_files = None if key_dir is None else _key_files(node, key_dir, saved.keys, records)
     key_ids = {name: record.key_id for name, record in records.items()}
-    return Target(settings, node.keys.now_ms(), directories, mirrors, servers, key_problem, key_files, key_ids)
+    reduced = {name for name, record in records.items() if record.reductions}
+    return Target(settings, node.keys.now_ms(), directories, mirrors, servers, key_problem, key_files, key_ids, reduced)
 
 
 def _check_client(node: DfsClient) -> None:
@@ -102,9 +104,19 @@ def _read(node: DfsClient, statuses: Mapping[str, FileStatus]) -> tuple[SiteSett
 
 def _key(record: m.KeyRecord, now_ms: int) -> Key:
     expires = EPOCH + record.expires_ms * MILLISECOND if record.expires_ms else None
-    rights = ",".join(m.KeyRights(record.rights).names)
+    grants = {it.path: Grant(",".join(m.KeyRights(it.rights).names), tuple(sorted(it.groups))) for it in record.grants}
+    first, status = grants.pop(record.root), cast(Any, record.status(now_ms))
     key_id = record.key_id.hex() if is_own_key(record.name, record.key_id) else ""
-    return Key(record.root, rights, cast(Any, record.status(now_ms)), expires, record.owner, key_id)
+    return Key(
+        record.root,
+        first.rights,
+        status,
+        expires,
+        record.owner,
+        key_id,
+        first.groups,
+        grants if record.granted else None,
+    )
 
 
 def _directory(node: DfsClient, path: str) -> FileStatus | None:
@@ -146,12 +158,15 @@ class Applier:
             node.keys.create(step.name, paths.ROOT, "list", expires_ms=expires_ms, key_id=key_id)
             node.keys.revoke(step.name, key_id=key_id)
             return
-        path = value.path if step.kind == KEY else step.name
+        path = value.path if step.kind in (KEY, GRANT) else step.name
         inode = self._target.directories[path].inode
         if (status := _directory(node, path)) is None or status.inode != inode:
             raise Conflict(f"{paths.shown(path)} was moved or replaced after the plan was made")
         if step.kind == KEY:
             self._create_key(step.name, value)
+        elif step.kind == GRANT:
+            self._key_id(value.key)  # if its creation failed, another key may have the name
+            node.keys.grant(value.key, path, value.grant.rights, groups=value.grant.groups)
         elif step.kind == "quota":
             node.quotas.set(path, names=value.names or None, stored_size=value.stored_size or None)
         elif step.kind == "schedules":

@@ -27,8 +27,8 @@ lazy from dfs.admin.site_settings.site import Applier, observe, read_settings
 def admin_settings() -> None:
     """Save the cluster's settings to a file, or apply such a file.
 
-    The settings are the access keys, quotas, snapshot schedules, erasure policies, versioning and S3 bucket settings.
-    Both commands need the cluster secret.
+    The settings are the access keys with their grants, quotas, snapshot schedules, erasure policies, versioning and S3
+    bucket settings. Both commands need the cluster secret.
     """
 
 
@@ -65,7 +65,9 @@ def settings_save(cli: Cli, file: str, force: bool) -> None:
     help="Write each key's file to DIR/NAME.key, unless that exists. Required to create keys.",
 )
 @click.option("--allow-public", is_flag=True, help="Also apply bucket policies, which allow anonymous access.")
-@click.option("--recreate-revoked", is_flag=True, help="Also create the keys that are revoked here, but not in FILE.")
+@click.option(
+    "--recreate-revoked", is_flag=True, help="Also create the keys and grants that were ended here, but not in FILE."
+)
 @click.option("--plan", "is_plan", is_flag=True, help="Only show the plan.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @json_option
@@ -82,8 +84,8 @@ def settings_apply(
 ) -> None:
     """Show how the cluster differs from the settings in FILE, and apply them after confirmation.
 
-    Keys get new secrets. No setting is removed, no existing key is changed, and no directory is created. If a setting
-    is blocked or fails, the others are applied and the exit code is 1. It is safe to run the command again.
+    Keys get new secrets. No setting is removed, an existing key only gains grants, and no directory is created. If a
+    setting is blocked or fails, the others are applied and the exit code is 1. It is safe to run the command again.
     """
     with click.open_file(file, "rb") as stream:
         saved = decode(stream.read(FILE_SIZE_MAX + 1), file)

@@ -15,6 +15,7 @@ from dfs.client import DfsClient
 from dfs.errors import ConnectionFailed, LimitExceeded
 from dfs.net.messages import MirrorStatus
 from dfs.s3 import setting_survey
+from dfs.s3.bucket_settings import BucketSettings, Setting
 from dfs.s3.credentials import Choice
 from dfs.s3.key_binding import bind
 from tests.support.frontends.expiry import expire_at
@@ -191,6 +192,38 @@ def test_chosen_credentials_act_as_the_applied_key_until_it_is_revoked(a, b, cho
     b.client.keys.revoke(key.name)
     assert "stay refused" in b.run(f"{ALL} --recreate-revoked --key-dir again").stdout
     assert [it.status(0) for it in b.client.keys.list() if it.key_id == key.key_id] == ["revoked"]
+
+
+def test_grants_arrive_despite_interruptions_and_a_removed_one_is_not_revived_unasked(a, b):
+    for site in a, b:
+        site.run("dfs mkdir -p /home /s3/web", "dfs chmod 2770 /s3")
+    a.run("dfs key create ada --path /home --rights read --owner 7:8 -o ada.key")
+    a.run(
+        "dfs key grant ada /home --rights read --group 9", "dfs key grant ada /s3 --rights read,list,write --group ''"
+    )
+    setting_survey.record_root(a.client, "/s3")
+    setting = Setting(a.client.keys.list()[0].key_id, a.client.stat("/s3/web").inode, LIFECYCLE)
+    BucketSettings(a.client, "/s3").store("web", "lifecycle", setting)
+    save(a)
+    apply = Applier.apply
+
+    def interrupted(applier, step):
+        apply(applier, step)
+        raise ConnectionFailed("interrupted")
+
+    with mock.patch.object(Applier, "apply", interrupted):
+        for _ in range(5):
+            b.run(ALL, code=4)
+    assert (b.saved(), json.loads(b.saved())["format"], actions(b)) == (a.saved(), 4, {})
+    assert [*b.client.keys.list()[0].grants] == [*a.client.keys.list()[0].grants]
+
+    b.run("dfs key grant ada /s3 --remove", "dfs key grant ada /own --rights read")
+    b.run("dfs key grant ada /home --rights list")
+    expected = {("grant", "ada:/s3"): "blocked", ("grant", "ada:/home"): "blocked", ("grant", "ada:/own"): "keep"}
+    assert actions(b, "--yes", 1) == expected
+    b.run(b.run(APPLY, code=1).stdout.partition("to change that, run: ")[2].partition("\n")[0])
+    b.run("dfs key grant ada /own --remove", f"{ALL} --recreate-revoked")
+    assert b.saved() == a.saved()
 
 
 def test_what_only_the_target_has_is_kept(a, b):
