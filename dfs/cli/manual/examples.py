@@ -14,13 +14,18 @@ EXAMPLES: Final[dict[str, dict[str, str]]] = {
     "find": {
         "Find JPEG files larger than 1 MiB": "dfs find /photos -name '*.jpg' -size +1M",
         "Find files that changed in the last hour": "dfs find / -type f -mmin -60",
+        "Find the files of a user": "dfs find / -type f -user root",
         "Delete all files except the LaTeX sources": "dfs find /thesis -type f ! -name '*.tex' -delete",
     },
     "stat": {
         "Show all metadata": "dfs stat /notes.txt",
         "Print the name, size and replication factor": "dfs stat -c '%n %s %r' /notes.txt",
     },
-    "du": {"Show the size of each top-level entry": "dfs du -h /", "Show one total": "dfs du -sh /photos"},
+    "du": {
+        "Show the size of each top-level entry": "dfs du -h /",
+        "Show one total": "dfs du -sh /photos",
+        "Show who fills a directory": "dfs du --by-owner -h /photos",
+    },
     "df": {"Show the free space, and what uses the rest": "dfs df -h"},
     "count": {"Show the counts and the quota, with a header": "dfs count -q -v /projects"},
     "test": {"Test for a directory in a script": "dfs test -d /photos && echo exists"},
