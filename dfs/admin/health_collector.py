@@ -5,9 +5,11 @@ import enum
 from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from functools import cache
 from typing import Final
 
 from dfs.client import DfsClient
+from dfs.client.calls.grants import top_directory
 from dfs.client.versioning.locks import survey_locks
 from dfs.config import ClusterConfig
 from dfs.errors import AccessDenied, Conflict, DfsError, NoQuorum, NotFound
@@ -24,6 +26,7 @@ from dfs.net.members import with_members
 from dfs.net.messages import GetClusterStatusReply, TransportStatus
 from dfs.net.parts import MasterStatus
 from dfs.net.probes import PROBE_TIMEOUT_S, NodeAnswer
+from dfs.paths import ROOT
 from dfs.rules.addresses import host_of, is_loopback
 from dfs.rules.formatting import count_text, names_text
 from dfs.runtime.clock import SYSTEM_CLOCK, Deadline
@@ -112,13 +115,14 @@ def _ask_leader(client: DfsClient, seen: Observation, extras: Extra) -> Observat
             seen = _ask_masters(client, seen)
         if Extra.REPORT in extras:
             seen = replace(seen, report=client.inspection.report())
+        top = cache(lambda: top_directory(client.grants()) if client.access.uses_key else ROOT)
         if Extra.SCHEDULES in extras:
             with contextlib.suppress(AccessDenied, NotFound):  # a key needs the list right, and its directory
-                seen = replace(seen, schedules=[*client.snapshots.schedules(client.access.root)])
+                seen = replace(seen, schedules=[*client.snapshots.schedules(top())])
         if Extra.MIRRORS in extras and not client.access.uses_key:
             seen = replace(seen, mirrors=[*client.snapshots.mirrors()])
         if Extra.VERSIONING in extras and cluster.space.directory_count:
-            seen = replace(seen, versioned=[*client.versioning.list(client.access.root)])
+            seen = replace(seen, versioned=[*client.versioning.list(top())])
         if Extra.LOCKS in extras and not client.access.uses_key:
             seen = replace(seen, lock_coverage=survey_locks(client, seen.versioned, seen.now_ms))
             with contextlib.suppress(DfsError):  # empty masters may refuse to list

@@ -14,6 +14,7 @@ from dfs.client.rpc.cluster_search import KEY_FILE_VARIABLE, system_config
 from dfs.client.settings import Settings
 from dfs.config.values import BOOLEANS, NAME
 from dfs.errors import ConfigError
+from dfs.paths import ROOT
 from dfs.rules.addresses import split_address
 
 DESCRIPTIONS: Final = {
@@ -81,7 +82,7 @@ def config_command(cli: Cli, key: str | None, value: str | None, unset: str | No
 def _save(cli: Cli, key: str, value: Any) -> None:
     with cli.changing_settings() as settings:
         if key == "cwd":
-            settings.start_at(value)
+            settings.start_at(value, "" if value == ROOT else cli.key_id())
         else:
             setattr(settings, key, value)
 

@@ -3,7 +3,7 @@
 import os
 import re
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import cached_property
 from pathlib import Path
 from typing import Final
@@ -12,18 +12,21 @@ lazy import platformdirs
 
 from dfs import paths
 from dfs.cli.exit_codes import Failures, report
-from dfs.errors import ConfigError, DfsError
+from dfs.errors import AccessDenied, ConfigError, DfsError
 from dfs.rules.formatting import shell_quote
 from dfs.system import presence
 lazy from dfs import config as configuration
 lazy from dfs.cli.outages import surviving_outages
 lazy from dfs.client import ClusterAccess, DfsClient
+lazy from dfs.client.calls.grants import top_directory
 lazy from dfs.client.core import Core
 lazy from dfs.client.filesystem import client_of
 lazy from dfs.client.namespace import NamespaceCalls, core_of
 lazy from dfs.client.rpc.cluster_search import find_access, find_config, find_key_file, no_cluster, system_cluster_hint
 lazy from dfs.client.rpc.connections import read_rules
 lazy from dfs.client.settings import Settings, settings_path
+lazy from dfs.net.key_file import KeyFile
+lazy from dfs.net.messages import KeyRights
 
 GATEWAYS: Final = ("s3", "serve", "web")  # these commands serve other programs, and log their failures
 _ADDRESS: Final = re.compile("dfs:(?=/)(//)?|(hdfs|viewfs|webhdfs)://[^/]*")
@@ -84,14 +87,38 @@ class Cli:
 
     @cached_property
     def root(self) -> str:
-        """The directory of the access key in use, or `/` with the cluster secret."""
+        """The directory that the key file names, or `/` with the cluster secret. Its grant may have been removed."""
         return paths.ROOT if self.find_key_file() is None else self.access()[0].root
 
     @cached_property
     def cwd(self) -> str:
-        """The remote current directory of this terminal session; the key's directory if the saved one is outside it."""
-        saved, _ = self.settings.directories()
-        return saved if paths.is_below(saved, self.root) else self.root
+        """The remote current directory of this terminal session. It needs no request.
+
+        A saved directory outside `root` counts only if it was chosen with this key. The removal of a grant does not
+        change it, because relative paths must never silently refer to another directory.
+        """
+        session = self.settings.session()
+        is_usable = paths.is_below(session["cwd"], self.root) or session.get("cwd_key") == self.key_id()
+        return session["cwd"] if is_usable else self.root
+
+    @cached_property
+    def top(self) -> str:
+        """The directory that contains all that the credential can see: the default of the commands that survey."""
+        return paths.ROOT if self.find_key_file() is None else top_directory(self.namespace.grants())
+
+    def trees(self, path: str) -> list[str]:
+        """Return `path`, or if it only leads to grants of the access key, those that exist and have the list right."""
+        if self.find_key_file() is None or (grants := self.namespace.grants()).rights_at(path):
+            return [path]
+        found = []
+        for root in grants.roots(KeyRights.LIST, below=path) if grants.is_ancestor(path) else ():
+            with suppress(AccessDenied):  # the directory does not exist
+                found.append(self.namespace.stat(root).path)
+        return found or [path]
+
+    def key_id(self) -> str:
+        """Return the ID of the access key in use, or "" with the cluster secret."""
+        return "" if (file := self.find_key_file()) is None else KeyFile.load(file).key.id.hex()
 
     def resolve(self, typed: str) -> str:
         """Return the absolute cluster path of an argument, resolved against the remote current directory."""

@@ -2,6 +2,7 @@
 
 import contextlib
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import click
@@ -46,7 +47,7 @@ def login_command(cli: Cli, file: str) -> None:
     _select(cli, copy, record.root)
     output.message(f"logged in to cluster {key.cluster!r} as {record.name}: {grants_text(record)}")
     if len(record.grants.roots()) > 1:
-        output.message("`dfs ls /` leads to all of these directories, and `dfs mount / DIR` mounts them")
+        output.message("`dfs ls /` leads to all of these directories, and `dfs mount --path / DIR` mounts them")
     _warn_if_overridden(cli, KEY_FILE_VARIABLE, "DFS_CONFIG")
 
 
@@ -60,6 +61,15 @@ def logout_command(cli: Cli) -> None:
         _select(cli, None, paths.ROOT)
         output.message("logged out")
     _warn_if_overridden(cli, KEY_FILE_VARIABLE)
+
+
+def follow_first_grant(cli: Cli, root: str) -> None:
+    """Make the saved login start in `root`, which has replaced the removed grant that its key file names."""
+    if (copy := cli.find_key_file()) is not None and copy.parent == _saved_keys(cli):
+        saved = KeyFile.load(copy)
+        replace(saved, root=root).write(copy, overwrite=True)
+        if paths.is_below(cli.settings.cwd, saved.root):
+            _select(cli, copy, root)
 
 
 def _saved_keys(cli: Cli) -> Path:

@@ -21,6 +21,7 @@ from dfs.cli.context import Cli, without_address
 from dfs.cli.exit_codes import Failures, is_fatal
 from dfs.cli.output import display, is_plain
 from dfs.errors import (
+    AccessDenied,
     DfsError,
     InvalidArgument,
     InvalidName,
@@ -32,6 +33,7 @@ from dfs.errors import (
 )
 from dfs.rules.formatting import shell_quote
 from dfs.rules.wildcards import compile_pattern, has_magic
+lazy from dfs.client.calls.grants import is_outside_grants
 lazy from dfs.client.listings import Listings
 lazy from dfs.net.parts import FileStatus, Kind
 
@@ -77,9 +79,11 @@ def expand(cli: Cli, typed: str) -> list[Operand]:
         return [Operand(typed, whole)]
     start = Operand("/", "/") if typed.startswith("/") else Operand("", cli.resolve("."))
     found, listings = [start], Listings(cli.namespace)
+    is_literal = True
     for part in typed.split("/"):
         if part not in ("", "."):
-            found = list(_step(cli, listings, found, part))
+            is_literal = is_literal and not has_magic(part)
+            found = list(_step(cli, listings, found, part, is_literal=is_literal))
             if len(found) > MATCHES_MAX:
                 raise LimitExceeded(f"the pattern {typed!r} matches more than {MATCHES_MAX} paths; use `dfs find`")
     if typed.endswith(("/", "/.")):
@@ -89,11 +93,15 @@ def expand(cli: Cli, typed: str) -> list[Operand]:
     return found
 
 
-def _is_taken(cli: Cli, path: str) -> bool:
-    """Return whether an entry has this name, even a dangling symbolic link."""
+def _is_taken(cli: Cli, path: str, *, follows: bool = False) -> bool:
+    """Return whether an entry that the client can see has this name, by default even a dangling symbolic link."""
     try:
-        cli.namespace.lstat(path)
+        (cli.namespace.stat if follows else cli.namespace.lstat)(path)
     except NotFound, NotADirectory, LinkLoop:
+        return False
+    except AccessDenied as error:
+        if not is_outside_grants(error):
+            raise
         return False
     return True
 
@@ -112,7 +120,8 @@ def _listed(operand: Operand, *, is_followed: bool) -> FileStatus | None:
     return structs.replace(operand.listed, path=operand.path)
 
 
-def _step(cli: Cli, listings: Listings, found: Iterable[Operand], part: str) -> Iterator[Operand]:
+def _step(cli: Cli, listings: Listings, found: Iterable[Operand], part: str, *, is_literal: bool) -> Iterator[Operand]:
+    """Match one component. `is_literal` means that the path has no wildcard so far, so that a denial is reported."""
     if part == "..":
         yield from (Operand(operand.child(part).typed, paths.parent(operand.path)) for operand in found)
         return
@@ -120,7 +129,10 @@ def _step(cli: Cli, listings: Listings, found: Iterable[Operand], part: str) -> 
     for operand in found:
         if matches is None:
             child = operand.child(part)
-            if paths.is_below(cli.root, child.path) or cli.namespace.exists(child.path):  # a key cannot stat ancestors
+            is_above = paths.is_below(cli.root, child.path)  # a key without further grants cannot stat ancestors
+            if is_above or (
+                cli.namespace.exists(child.path) if is_literal else _is_taken(cli, child.path, follows=True)
+            ):
                 yield child
             continue
         if (status := _listed(operand, is_followed=True)) and status.kind is Kind.FILE:

@@ -18,7 +18,7 @@ lazy from dfs.net.messages import VersioningStatus
 lazy from dfs.net.parts import SnapshotStatus
 lazy from dfs.rules.protection import UNKNOWN_LAYOUT
 
-KEY_LIMIT = "an access key cannot see snapshots above its own directory, so ask the administrator"
+KEY_LIMIT = "an access key cannot see snapshots above its own directories, so ask the administrator"
 VERSION_ADVICE = (
     "replacing or deleting the file does not remove it, but `dfs versions rm FILE ID` does; `dfs setrep -R` reaches it "
     "only through the whole versioned directory"
@@ -115,7 +115,7 @@ def newer_entries_text(client: DfsClient, path: str, count: int) -> str:
 
 def no_snapshot_text(client: DfsClient) -> str:
     text = "no snapshot has an earlier version of this path"
-    return f"{text}, but {KEY_LIMIT}" if client.access.uses_key and client.keys.own().root != paths.ROOT else text
+    return f"{text}, but {KEY_LIMIT}" if client.access.uses_key and not client.grants().get(paths.ROOT) else text
 
 
 def _hint(client: DfsClient, version: Version) -> str:

@@ -1,10 +1,12 @@
 """The listings of many directories of one tree, with one request for many small directories."""
 
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Final
 
 from dfs import paths
 from dfs.client.namespace import NamespaceCalls
+from dfs.errors import AccessDenied
 from dfs.net.parts import FileStatus, Kind
 
 ENTRIES_PER_REQUEST: Final = 50  # the number of listed entries that costs about as much as one more request
@@ -28,7 +30,8 @@ class Listings:
         """Yield the entries of a directory with their names. The `path` of a status is unspecified."""
         if (parent := paths.parent(path)) in self._due:
             self._due.remove(parent)
-            self._read_ahead(parent)
+            with suppress(AccessDenied):  # a grant below it lacks the list right
+                self._read_ahead(parent)
         self._last_size, size = None, 0
         if path in self._ahead:
             yield from self._ahead.pop(path).items()

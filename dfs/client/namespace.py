@@ -9,6 +9,7 @@ import msgspec
 
 from dfs import paths
 from dfs.client.calls.attributes import creator, normalized_status
+from dfs.client.calls.grants import is_above_grants
 from dfs.client.calls.locks import LockCalls
 from dfs.client.calls.trees import TreeCalls
 from dfs.client.core import Core
@@ -23,6 +24,7 @@ from dfs.errors import (
     NotFound,
 )
 from dfs.net import messages as m
+from dfs.net.grants import Grants, KeyGrant
 from dfs.net.parts import FileFailure, FileStatus, Kind, NewAttributes, TrashEntry
 from dfs.paths import AnyPath
 from dfs.rules.feature_level import LEVEL_UNDELETE_BATCHES
@@ -43,6 +45,12 @@ class NamespaceCalls(LockCalls, TreeCalls):
     def close(self) -> None:
         """Flush open appenders, release all locks and close all connections. Later calls fail."""
         self._core.close(self._locks)
+
+    def grants(self) -> Grants:
+        """Return the current grants of the client's access key. The cluster secret has all rights in `/`."""
+        if self._core.access.uses_key:
+            return self._ask(m.GetKey(), m.KeyReply).key.grants
+        return Grants([KeyGrant(paths.ROOT, sum(m.KeyRights))], shows_ancestors=False)
 
     # --- listings -----------------------------------------------------------------------------------
 
@@ -152,6 +160,12 @@ class NamespaceCalls(LockCalls, TreeCalls):
                 if parents and (status := self.stat(path)).kind is Kind.DIRECTORY:  # a symbolic link to a directory
                     return status
             raise
+        except AccessDenied as error:
+            if not is_above_grants(error) or not self.exists(path):
+                raise
+            if parents:
+                return self.stat(path)
+            raise AlreadyExists(f"{paths.shown(path)} already exists").about(path) from None
 
     def remove_directory(self, path: AnyPath) -> None:
         """Remove an empty directory. `undelete` restores it, unless it was empty for less than two seconds."""
@@ -236,16 +250,15 @@ class NamespaceCalls(LockCalls, TreeCalls):
 
         The path need not exist. Symbolic links are followed, but renames are not. A file that has not changed has a
         version in each snapshot. `with_absent` adds the snapshots that lack the path, without a status. An access key
-        needs the list right, and gets nothing from the snapshots above its directory.
+        needs the list right, and gets nothing from the snapshots above its grants.
 
         `with_history` adds the file versions and delete markers of a versioned directory, including the current file,
         and omits the trash entries that duplicate them. A symbolic link in the last component is then not followed.
         """
-        root = self._ask(m.GetKey(), m.KeyReply).key.root if self._core.access.uses_key else paths.ROOT
         yield from find_versions(
             self._ask,
             paths.normalise(path),
-            root,
+            self.grants(),
             with_trash=with_trash,
             with_absent=with_absent,
             with_history=with_history,

@@ -54,10 +54,12 @@ class Settings:
 
     `cwd` is the cluster path at which each terminal session starts. `sessions` has those that have run `dfs cd`, least
     recently changed first: their `cwd`, their `previous_cwd`, and when they `started` (see `dfs.system.terminals`).
+    `cwd_key`, there and here, is the ID of the access key with which `cwd` was chosen, or "".
     `config`, `secret_file` and `key_file` are local paths.
     """
 
     cwd: str = paths.ROOT
+    cwd_key: str = ""
     sessions: dict[str, dict[str, str]] = field(default_factory=dict)
     config: str | None = None
     masters: tuple[str, ...] = ()
@@ -84,13 +86,18 @@ class Settings:
 
     def directories(self) -> tuple[str, str]:
         """Return the current and the previous directory of this process's terminal session, or of an enclosing one."""
+        entry = self.session()
+        return entry["cwd"], entry["previous_cwd"]
+
+    def session(self) -> dict[str, str]:
+        """Return the entry of `sessions` that applies to this process, or that of a new session."""
         for session in terminals.enclosing_sessions() if self.sessions else ():
             entry = self.sessions.get(session)
             if entry is not None and not terminals.has_ended(session, entry["started"]):
-                return entry["cwd"], entry["previous_cwd"]
-        return self.cwd, self.cwd
+                return entry
+        return {"cwd": self.cwd, "previous_cwd": self.cwd, "cwd_key": self.cwd_key}
 
-    def change_directory(self, cwd: str, previous_cwd: str) -> None:
+    def change_directory(self, cwd: str, previous_cwd: str, key: str = "") -> None:
         """Set the directories of this process's terminal session, and forget the sessions that have ended."""
         foreign = [session for session in self.sessions if not terminals.is_local(session)]
         for session, entry in list(self.sessions.items()):
@@ -100,11 +107,12 @@ class Settings:
             del self.sessions[session]
         own = terminals.current_session()
         self.sessions.pop(own, None)
-        self.sessions[own] = {"cwd": cwd, "previous_cwd": previous_cwd, "started": terminals.start_time(own)}
+        started = terminals.start_time(own)
+        self.sessions[own] = {"cwd": cwd, "previous_cwd": previous_cwd, "cwd_key": key, "started": started}
 
-    def start_at(self, directory: str) -> None:
+    def start_at(self, directory: str, key: str = "") -> None:
         """Set the directory of new sessions, of this one and of those that enclose it. Others keep their own."""
-        self.cwd = directory
+        self.cwd, self.cwd_key = directory, key
         for session in terminals.enclosing_sessions():
             self.sessions.pop(session, None)
 
@@ -229,6 +237,7 @@ def _is_yes_or_no(value: object) -> bool:
 # key -> (validator, description of the valid values)
 _RULES: Final[dict[str, tuple[Callable[[object], bool], str]]] = {
     "cwd": (_is_stored_path, "an absolute path of the cluster"),
+    "cwd_key": (lambda value: isinstance(value, str), "as `dfs config cwd` writes it"),
     "sessions": (_is_sessions, "as `dfs cd` writes it"),
     "config": (_is_text_or_unset, "the path of a cluster.ini"),
     "masters": (_is_addresses, f"a list of at most {MASTERS_MAX} addresses host:port"),

@@ -7,12 +7,16 @@ running mounts.
 import base64
 from typing import Final
 
+from msgspec.structs import replace
+
 from dfs import paths
 from dfs.client import DfsClient
+from dfs.client.api.keys import parse_rights
 from dfs.csi.arguments import SECRET_KEY, key_name
 from dfs.csi.kubernetes_api import KubernetesApi
 from dfs.errors import ConfigError
 from dfs.net.messages import KeyState
+from dfs.rules.formatting import shell_quote
 from dfs.runtime.log import get_logger
 
 RIGHTS: Final = "read,list,append,write"
@@ -27,11 +31,15 @@ def key_text(client: DfsClient, root: str) -> str:
     if key is None:
         key = client.keys.create(name, root, RIGHTS)
         log.info("csi_key_created", key=name, path=key.root)
-    if key.root != client.realpath(root):
+    real_root = client.realpath(root)
+    if key.grants.get(real_root) is None:
         raise ConfigError(f"access key {name!r} is for {paths.shown(key.root)}; revoke it, or choose another root")
+    if parse_rights(RIGHTS) & ~key.grants.rights_at(real_root):
+        remedy = f"dfs key grant {name} {shell_quote(real_root)} --rights {RIGHTS}"
+        raise ConfigError(f"access key {name!r} lacks rights that the volumes need; run `{remedy}`")
     if key.state is not KeyState.ACTIVE:
         raise ConfigError(f"access key {name!r} is disabled, so no volume works; run `dfs key enable {name}`")
-    return client.keys.key_file(key).to_text()
+    return client.keys.key_file(replace(key, root=real_root)).to_text()  # the nodes find the volumes by `root`
 
 
 def store(secret: str, text: str) -> None:

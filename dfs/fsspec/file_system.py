@@ -30,6 +30,7 @@ from dfs import paths
 from dfs.client import DfsClient, FileStatus, Kind
 from dfs.client.batch_reads import located_pages
 from dfs.client.calls.attributes import as_copy, mode_of_source
+from dfs.client.calls.grants import is_outside_grants
 from dfs.client.links import is_link_to
 from dfs.client.listings import Listings
 from dfs.client.local_files import copy_all, make_local_directory
@@ -306,9 +307,17 @@ class DfsFileSystem(AbstractFileSystem):
             return None
         parts = path.split("/")
         for index, part in enumerate(parts):
-            if has_magic(part) and not self.lexists("/".join(parts[: index + 1])):
+            if has_magic(part) and not self._is_literal("/".join(parts[: index + 1])):
                 return "/".join([*map(glob.escape, parts[:index]), *parts[index:]])
         return None
+
+    def _is_literal(self, path: str) -> bool:
+        try:
+            return self.lexists(path)
+        except AccessDenied as error:
+            if not is_outside_grants(error):
+                raise
+            return False
 
     def expand_path(
         self,

@@ -8,6 +8,7 @@ from fsspec.core import has_magic
 
 from dfs import paths
 from dfs.client import DfsClient, FileStatus, Kind
+from dfs.client.calls.grants import is_outside_grants
 from dfs.client.listings import Listings
 
 type Found = dict[str, FileStatus]  # by path
@@ -52,7 +53,8 @@ class Search:
             except FileNotFoundError:
                 continue
             except OSError as error:
-                self._on_error(error)
+                if not is_outside_grants(error):  # no listing would have had this name
+                    self._on_error(error)
 
     def _with_descendants(self, directories: Found) -> Found:
         found, pending = dict(directories), list(directories)

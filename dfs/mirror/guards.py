@@ -14,8 +14,9 @@ def is_same_cluster(source: DfsClient, target: DfsClient) -> bool:
 def check_sites(source: Site, target: Site) -> None:
     if target.client.access.uses_key:
         raise errors.AccessDenied("a pull needs the cluster secret of the target, because keys cannot take snapshots")
-    if source.client.access.uses_key and not source.client.keys.own().rights & m.KeyRights.READ:
-        raise errors.AccessDenied("the source's access key needs the rights read and list")
+    if not source.client.grants().rights_at(source.directory) & m.KeyRights.READ:
+        where = shown(source.directory)
+        raise errors.AccessDenied(f"the source's access key needs the rights read and list in {where}")
     if is_same_cluster(source.client, target.client) and overlap(source.directory, target.directory):
         raise errors.InvalidArgument(
             "the source and the target overlap in one cluster; run the pull with the second site's cluster.ini"

@@ -143,8 +143,11 @@ class Direction(abc.ABC):
     @cached_property
     def is_append_only(self) -> bool:
         """Whether entries can only be added to the target. Each then gets its attributes when it is created."""
-        is_key = not self.plan_options.is_target_local and self.client.access.uses_key
-        return is_key and self.client.keys.own().rights & (KeyRights.APPEND | KeyRights.WRITE) == KeyRights.APPEND
+        if self.plan_options.is_target_local or not self.client.access.uses_key:
+            return False
+        grants, changes = self.client.grants(), KeyRights.APPEND | KeyRights.WRITE
+        rights = grants.rights_at(self.remote) & changes or grants.rights_within(self.remote) & changes
+        return rights == KeyRights.APPEND
 
     @abc.abstractmethod
     def copy_content(self) -> None:

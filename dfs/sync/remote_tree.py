@@ -45,6 +45,8 @@ class RemoteTree:
                 self._set_page(self._fetch(path))
         except NotFound, NotADirectory, Unsupported:  # `MemoryClient` has no pages
             self._next = None
+        except AccessDenied:  # an access key may lack the list right in only one grant of the tree
+            return self._list_one(path, True)
         found = self._page.pop(path, None)
         if found is None or found.is_long or b"" in found.links:  # a page does not give the type of a special file
             return self._list_one(path, found is not None and found.is_long)
@@ -138,13 +140,13 @@ class RemoteAttributes:
         if directory in self._small_subtrees:
             self._small_subtrees.remove(directory)
             cached: dict[str, dict[str, Attributes]] = {directory: {}}
-            for child, status in self._client.walk(directory):
-                cached.setdefault(paths.parent(child), {})[paths.basename(child)] = remote_attributes(
-                    status, self._preserve
-                )
-                if status.kind is Kind.DIRECTORY:
-                    cached[child] = {}
-            self._cached = cached
+            with contextlib.suppress(AccessDenied):  # each directory reports its own error
+                for child, status in self._client.walk(directory):
+                    attributes = remote_attributes(status, self._preserve)
+                    cached.setdefault(paths.parent(child), {})[paths.basename(child)] = attributes
+                    if status.kind is Kind.DIRECTORY:
+                        cached[child] = {}
+                self._cached = cached
         if directory in self._cached:
             return self._cached.pop(directory)
         found = {}

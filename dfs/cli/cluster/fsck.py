@@ -77,7 +77,7 @@ def fsck_command(
     Misplaced chunks alone are reported as NOT healthy, but with exit code 0. Files whose replication factor is 1 are
     named on stderr, and count as healthy.
     """
-    found = expand(cli, cli.root if path is None else path)
+    found = expand(cli, cli.top if path is None else path)
     if len(found) > 1:
         raise InvalidArgument(f"the pattern {path!r} matches {len(found)} paths; fsck checks one tree at a time")
     root = found[0].path
@@ -86,7 +86,7 @@ def fsck_command(
     totals, raised_count, earlier = Totals(), 0, MemberFindings()
     names_versions = False
     printer = (_JsonPrinter if as_json else _Printer)(root, with_files, with_blocks or with_locations, with_locations)
-    inspection, trees = cli.client.inspection, [root]
+    inspection, trees = cli.client.inspection, cli.trees(root)
     try:
         if with_snapshots:
             snapshots = cli.client.snapshots

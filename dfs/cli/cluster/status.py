@@ -26,7 +26,6 @@ from dfs.health.survival import Survival, survival
 from dfs.net.messages import GetClusterStatusReply
 from dfs.net.parts import HealingStatus, ServerStatus, SpaceStatus
 from dfs.net.probes import LARGE_PACKETS
-from dfs.rules.formatting import shell_quote
 
 _COLOUR: Final = {"healthy": "good", "degraded": "doubtful", "unreachable": "bad"}
 
@@ -46,7 +45,7 @@ def status_command(cli: Cli, as_json: bool) -> None:
     if as_json:
         output.print_json({**status_json(diagnosis), "encryption": encryption_json(seen.encryption)})
     else:
-        output.messages(_lines(diagnosis, client.access.root))
+        output.messages(_lines(diagnosis))
         if seen.mirrors:
             output.lines(["", *mirror_table(seen.mirrors, seen.now_ms)])
         if seen.cluster is None and (hint := cli.system_cluster_hint()):
@@ -62,13 +61,13 @@ def _exit_code(diagnosis: Diagnosis) -> int:
     return exit_codes.EXIT_UNREACHABLE if code == exit_codes.EXIT_FAILED else code
 
 
-def _lines(diagnosis: Diagnosis, root: str) -> Iterator[str]:
+def _lines(diagnosis: Diagnosis) -> Iterator[str]:
     seen, verdict, problems = diagnosis.seen, diagnosis.verdict, "; ".join(diagnosis.problems)
     text = f": {output.escape_controls(problems)}" if problems else ""
     text = output.coloured(verdict, _COLOUR[verdict]) + text
     if diagnosis.unchecked:
         yield f"{text} (not checked with an access key: {', '.join(diagnosis.unchecked)})"
-        yield f"`dfs fsck {shell_quote(root)}` checks the files of this key"
+        yield "`dfs fsck` checks the files of this key"
     else:
         yield text
     singles = [finding.summary for finding in diagnosis.select({Code.CHUNKS_WITHOUT_REDUNDANCY})]
@@ -126,7 +125,7 @@ def _files_text(space: SpaceStatus) -> str:
 
 
 def _key_lines(cluster: GetClusterStatusReply) -> list[str]:
-    """Return the usage of the key's directory, which only a key with the list right gets."""
+    """Return the usage of the key's grants that have the list right."""
     return [_files_text(cluster.space)] if cluster.space.inode_count else []
 
 

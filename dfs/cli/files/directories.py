@@ -9,6 +9,7 @@ from dfs.cli.context import Cli
 from dfs.cli.group import command, json_option, pass_cli
 from dfs.cli.operands import REMOTE, REMOTE_DIRECTORY, expand, operands
 from dfs.errors import DirectoryNotEmpty, LocalError, NotADirectory, NotFound
+lazy from dfs.cli.login import follow_first_grant
 lazy from dfs.net.parts import Kind
 
 
@@ -29,11 +30,13 @@ def pwd_command(cli: Cli, as_json: bool) -> None:
 def cd_command(cli: Cli, path: str | None) -> None:
     """Change the remote current directory to PATH; `-` selects the previous one.
 
-    The default is /, or the directory of your access key.
+    The default is /, or the first directory of your access key.
     The change applies to this terminal and its scripts. Other terminals and cron jobs start at the setting `cwd`.
     """
     if path is None:
-        target = cli.root
+        target = cli.root if cli.find_key_file() is None else cli.client.keys.own().root
+        if target != cli.root:
+            follow_first_grant(cli, target)
     elif path == "-":
         _, target = cli.settings.directories()
     else:
@@ -41,10 +44,12 @@ def cd_command(cli: Cli, path: str | None) -> None:
         if len(found) > 1:
             raise LocalError(f"the pattern {path!r} matches {len(found)} paths; specify one directory")
         target = found[0].path
-    if target != "/" and cli.namespace.stat(target).kind is not Kind.DIRECTORY:
+    if target == "/":
+        target = cli.top
+    elif cli.namespace.stat(target).kind is not Kind.DIRECTORY:
         raise NotADirectory(f"{target!r} is a file, not a directory")
     with cli.changing_settings() as settings:
-        settings.change_directory(target, cli.cwd)
+        settings.change_directory(target, cli.cwd, cli.key_id())
     if path == "-":
         output.line(output.display(target))
 

@@ -121,7 +121,7 @@ def erasure_ls(cli: Cli, directory: str | None, human: bool, as_json: bool) -> N
     does not fill a group yet. EXCLUDED data stays replicated, usually because it has too many replicas. The sizes omit
     replicas and parity, and come from the leader's last scan.
     """
-    path = cli.resolve(directory) if directory is not None else cli.root
+    path = cli.resolve(directory) if directory is not None else cli.top
     policies = cli.client.erasure.list(path)
     if as_json:
         output.print_json_array(map(erasure_policy_json, policies))

@@ -25,7 +25,7 @@ def mirrors_command(cli: Cli, directory: str | None, as_json: bool) -> None:
     exceeds MAX AGE, and incomplete during a pull or after an interrupted one. It is partial if its last snapshot lacks
     entries, which are listed. SAVED counts the snapshots with local changes, or with a state that the source has lost.
     """
-    mirrors = [*cli.client.snapshots.mirrors(cli.root if directory is None else cli.resolve(directory))]
+    mirrors = [*cli.client.snapshots.mirrors(cli.top if directory is None else cli.resolve(directory))]
     now_ms = SYSTEM_CLOCK.wall_ms()
     if as_json:
         output.print_json_array(mirror_json(mirror, now_ms) for mirror in mirrors)

@@ -1,6 +1,7 @@
 """The command `quota`, and the columns that `count -q` adds."""
 
 from functools import cache
+from itertools import chain
 from typing import Final
 
 import click
@@ -81,17 +82,18 @@ def _print_one(cli: Cli, quota: QuotaStatus, as_json: bool) -> None:
 @pass_cli
 def quota_ls(cli: Cli, directory: str | None, effective: bool, human: bool, as_json: bool) -> None:
     """List the quotas and usage of DIRECTORY (default: /) and its subdirectories."""
-    path = cli.resolve(directory) if directory is not None else cli.root
-    found = cli.client.quotas.effective(path) if effective else cli.client.quotas.list(path)
-    roots = cache(lambda: roots_below(cli, cli.root))
+    path = cli.resolve(directory) if directory is not None else cli.top
+    quotas = cli.client.quotas
+    found = chain.from_iterable(map(quotas.effective, cli.trees(path))) if effective else quotas.list(path)
+    roots = cache(lambda: roots_below(cli, cli.top))
     if as_json:
         output.print_json_array(quota_json(it) | share_json(within(roots(), it.path)) for it in found)
         return
-    quotas = list(found)
-    rows = [(*columns(quota, human=human), output.display(quota.path)) for quota in quotas]
+    listed = list(found)
+    rows = [(*columns(quota, human=human), output.display(quota.path)) for quota in listed]
     table = output.table([(*HEADER, "DIRECTORY"), *rows], right=(0, 1, 2, 3))
     output.lines(table if rows else ["there are no quotas"])
-    for quota in quotas:
+    for quota in listed:
         report_share(cli, quota.path, within(roots(), quota.path))
 
 

@@ -75,7 +75,7 @@ def schedule_set(cli: Cli, /, directory: str, every_s: float | None, as_json: bo
 @pass_cli
 def schedule_ls(cli: Cli, directory: str | None, as_json: bool) -> None:
     """List the snapshot schedules of DIRECTORY (default: /) and its subdirectories, and why any is failing."""
-    _print([*cli.client.snapshots.schedules(cli.resolve(directory) if directory is not None else cli.root)], as_json)
+    _print([*cli.client.snapshots.schedules(cli.resolve(directory) if directory is not None else cli.top)], as_json)
 
 
 @schedule_command.command("rm", cls=Command)

@@ -20,7 +20,7 @@ from dfs.documents import snapshot_json
 from dfs.errors import AccessDenied, LinkLoop, NotADirectory, NotFound
 from dfs.net.messages import ChangedRange, SnapshotSpace
 from dfs.net.parts import Kind, SnapshotStatus
-from dfs.paths import from_local, is_below, join, normalise
+from dfs.paths import ROOT, from_local, is_below, join, normalise
 from dfs.rules.formatting import shell_quote
 
 _SIGNS: Final = {ChangeKind.CREATED: "+", ChangeKind.DELETED: "-", ChangeKind.MODIFIED: "M", ChangeKind.RENAMED: "R"}
@@ -74,7 +74,7 @@ def snapshot_ls(cli: Cli, directory: str | None, as_versions: bool, human: bool,
     SIZE includes shared data; `dfs snapshot du` shows the space that each snapshot holds. To find a path in the
     snapshots of its ancestors, use `dfs versions ls`.
     """
-    path = cli.resolve(directory) if directory is not None else cli.root
+    path = cli.resolve(directory) if directory is not None else cli.top
     if as_versions:
         _print_versions(cli, path, human, as_json)
         return
@@ -85,7 +85,7 @@ def snapshot_ls(cli: Cli, directory: str | None, as_versions: bool, human: bool,
         rows = [_snapshot_row(it, (it.size,), human) for it in cli.client.snapshots.list(path)]
     except (NotFound, NotADirectory) as error:
         raise type(error)(f"{error}{versions.recovery_hint(cli.client, path)}") from error
-    found = () if path == cli.root else cli.client.versions(path, with_trash=False)
+    found = () if directory is None or path == ROOT else cli.client.versions(path, with_trash=False)
     above = next((it.snapshot for it in found if it.snapshot and it.snapshot.directory != it.path), None)
     if rows:
         output.lines(output.table([("CREATED", "FILES", "SIZE", "DIRECTORY", "NAME"), *rows], right=(1, 2)))
@@ -142,7 +142,7 @@ def snapshot_du(cli: Cli, directory: str | None, human: bool, as_json: bool) -> 
     is freed when its chunks are rewritten. SHARED data is freed when every snapshot that has it is removed. Sizes
     include replicas, and omit data that live files or the trash also use.
     """
-    root = cli.client.realpath(cli.resolve(directory)) if directory is not None else cli.root
+    root = cli.client.realpath(cli.resolve(directory)) if directory is not None else ROOT
     space = cli.client.snapshots.space(progress=waiting_printer(as_json=as_json))
     found = [it for it in space.entries if is_below(it.snapshot.directory, root)]
     found.sort(key=lambda it: (it.snapshot.directory, it.snapshot.created_ms))

@@ -227,7 +227,7 @@ def versions_ls(cli: Cli, typed: str | None, recursive: bool, human: bool, as_js
 
     TIME is when a file version was written, a trash entry was deleted, or a snapshot was taken.
     """
-    client, path = cli.client, cli.root if typed is None else cli.resolve(typed)
+    client, path = cli.client, cli.top if typed is None else cli.resolve(typed)
     entry, roots = entry_at(client, path), []
     if entry is not None and entry.kind is Kind.DIRECTORY:
         roots = [above] if (above := client.versioning.effective(path)) else [*client.versioning.list(path)]

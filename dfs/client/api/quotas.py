@@ -3,8 +3,8 @@
 from collections.abc import Iterator
 
 from dfs import paths
+from dfs.client.calls.grants import across_grants
 from dfs.client.rpc.masters import Caller
-from dfs.client.rpc.paging import paged
 from dfs.errors import InvalidArgument
 from dfs.net import messages as m
 from dfs.net.parts import QuotaStatus
@@ -42,5 +42,4 @@ class Quotas(Caller):
         yield from self._pages(path, is_effective=True)
 
     def _pages(self, path: str, *, is_effective: bool) -> Iterator[QuotaStatus]:
-        for reply in paged(self._ask, m.ListQuotas(paths.normalise(path), "", is_effective), m.ListQuotasReply):
-            yield from reply.entries
+        return across_grants(self._ask, m.ListQuotas(paths.normalise(path), "", is_effective), m.ListQuotasReply)

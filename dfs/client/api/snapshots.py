@@ -11,6 +11,7 @@ lazy import secrets
 from msgspec.structs import replace
 
 from dfs import paths
+from dfs.client.calls.grants import across_grants
 from dfs.client.diff import trees
 from dfs.client.diff.pages import MasterDiffer, changed_ranges
 from dfs.client.rpc.masters import Caller, Calls, Masters, Progress
@@ -70,8 +71,7 @@ class Snapshots(Caller):
 
     def list(self, path: str = "/") -> Iterator[SnapshotStatus]:
         """Yield the snapshots of a directory and of all directories below it, sorted by directory and name."""
-        for reply in paged(self._ask, m.ListSnapshots(paths.normalise(path)), m.ListSnapshotsReply):
-            yield from reply.entries
+        yield from across_grants(self._ask, m.ListSnapshots(paths.normalise(path)), m.ListSnapshotsReply)
 
     def space(self, *, progress: Progress = None) -> m.SnapshotSpace:
         """Have the leader compute how much space each snapshot of the cluster holds. This needs the cluster secret.
@@ -118,8 +118,7 @@ class Snapshots(Caller):
 
     def schedules(self, path: str = "/") -> Iterator[m.ScheduleStatus]:
         """Yield the snapshot schedules of a directory and of all directories below it, sorted by directory."""
-        for reply in paged(self._ask, m.ListSchedules(paths.normalise(path)), m.ListSchedulesReply):
-            yield from reply.entries
+        yield from across_grants(self._ask, m.ListSchedules(paths.normalise(path)), m.ListSchedulesReply)
 
     def changes(self, directory: str, old: str, new: str = "") -> Iterator[Change]:
         """Yield the changes from snapshot `old` to snapshot `new` (default: the live directory), sorted by path.
@@ -164,8 +163,7 @@ class Snapshots(Caller):
 
     def mirrors(self, path: str = "/") -> Iterator[m.MirrorStatus]:
         """Yield the mirrors at and below a directory, sorted by directory. `dfs.mirror.pull` creates one."""
-        for reply in paged(self._ask, m.ListMirrors(paths.normalise(path)), m.ListMirrorsReply):
-            yield from reply.entries
+        yield from across_grants(self._ask, m.ListMirrors(paths.normalise(path)), m.ListMirrorsReply)
 
     def _differ(self, directory: str, old: str, new: str) -> tuple[trees.Differ, bool]:
         """Return the comparison of two snapshots, and whether the attributes of the directory itself differ."""

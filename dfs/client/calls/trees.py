@@ -45,7 +45,7 @@ class TreeCalls(Caller):
             if not recursive or (root := self._large_tree(source)) is None:
                 raise
         copy_in_steps = partial(self._copy_in_steps, source, inode=root.inode, preserve=preserve)
-        if self._is_append_only():  # the key could neither rename nor remove a draft
+        if self._is_append_only(target):  # the key could neither rename nor remove a draft
             copy_in_steps(target)
             return self._ask(m.Stat(target), m.StatReply).status
         return self._through_draft(target, copy_in_steps, overwrite=False)
@@ -62,7 +62,7 @@ class TreeCalls(Caller):
             other = self._ask(m.Stat(target, is_itself=True), m.StatReply).status
         except NotFound:
             return False
-        return other.kind is Kind.FILE and not self._is_append_only()
+        return other.kind is Kind.FILE and not self._is_append_only(target)
 
     def _through_draft(self, target: str, build: Callable[[str], object], *, overwrite: bool) -> FileStatus:
         """Build a copy under a temporary name beside `target`, and rename it."""
@@ -88,9 +88,9 @@ class TreeCalls(Caller):
             reply = self._change(partial(step, links=tuple(_next_groups(groups))), m.TreeStepReply)
             del groups[-reply.file_count :]
 
-    def _is_append_only(self) -> bool:
+    def _is_append_only(self, target: str) -> bool:
         try:
-            return not self._ask(m.GetKey(), m.KeyReply).key.rights & m.KeyRights.WRITE
+            return not self._ask(m.GetKey(), m.KeyReply).key.grants.rights_at(target) & m.KeyRights.WRITE
         except NotFound:  # the client has the cluster secret
             return False
 

@@ -14,10 +14,12 @@ from msgspec.structs import replace
 
 from dfs import paths
 from dfs.client.calls.attributes import normalized_status
-from dfs.client.calls.versioned_directories import Ask, list_roots
+from dfs.client.calls.grants import Ask
+from dfs.client.calls.versioned_directories import list_roots
 from dfs.client.rpc.paging import paged
 from dfs.errors import AccessDenied, InvalidName, LinkLoop, NotADirectory, NotFound
 from dfs.net import messages as m
+from dfs.net.grants import Grants
 from dfs.net.parts import FileStatus, Kind, SnapshotStatus, TrashEntry
 from dfs.net.stamps import Stamp, split_version, stamp_of, stored_stamp, version_path
 from dfs.rules.upload_names import UPLOADS
@@ -73,9 +75,10 @@ class _Candidate(NamedTuple):
 
 
 def find_versions(
-    ask: Ask, path: str, root: str, *, with_trash: bool, with_absent: bool, with_history: bool
+    ask: Ask, path: str, grants: Grants, *, with_trash: bool, with_absent: bool, with_history: bool
 ) -> Iterator[Version]:
-    """Return the versions of `path`, newest first. `root` is the directory of the access key, or `/`."""
+    """Return the versions of `path`, newest first. `grants` are those of the client."""
+    root = grants.root_of(_live(path), m.KeyRights.LIST) or grants.root_of(_live(path)) or grants.roots()[0]
     routes = _routes(ask, _live(path), root, follows_last=not with_history)
     trashed = {entry.trash_id: it for route in routes if with_trash for entry, it in in_trash(ask, route.path)}
     saved = (it for it in _in_snapshots(ask, routes) if with_absent or it.status is not None)
@@ -145,7 +148,7 @@ def _routes(ask: Ask, path: str, root: str, *, follows_last: bool) -> list[_Rout
     the link's name.
     """
     if not paths.is_below(path, root):
-        _stat(ask, path)  # raises the masters' `AccessDenied`
+        _stat(ask, path)  # raises the masters' `AccessDenied`, except for an ancestor of a grant
     routes: dict[str, _Route] = {}
     while paths.is_below(path, root) and path not in routes and len(routes) < ROUTES_MAX:
         route = routes[path] = _Route(path, [])

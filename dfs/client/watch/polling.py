@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from dfs import errors, paths
+from dfs.client.calls.grants import is_outside_grants
 from dfs.client.core import Core
 from dfs.client.core.used_directories import keep_directory
 from dfs.client.rpc.paging import paged
@@ -130,7 +131,28 @@ class Watcher:
         if status is None:
             return
         yield top, status
-        for page in self._tree_pages(top) if status.kind is Kind.DIRECTORY else ():
+        if status.kind is not Kind.DIRECTORY:
+            return
+        try:
+            yield from self._read_tree(top)
+        except errors.AccessDenied as error:  # the key cannot list this grant, or one below this ancestor
+            if (status := self._stat(top)) is None or status.kind is not Kind.DIRECTORY:
+                raise _Moved from error
+            for name in self._listable_names(top):
+                yield from self._read(paths.join(top, name))
+
+    def _listable_names(self, directory: str) -> list[str]:
+        """Return the names in a directory; none if the key cannot list it, unless it is the root."""
+        try:
+            pages = paged(self._core.ask, m.ListDirectory(directory, "", m.LIST_LIMIT_MAX), m.ListDirectoryReply)
+            return [entry.path for page in pages for entry in page.entries if not is_ignored(entry.path)]
+        except _ABSENT:
+            if directory == self._root:
+                raise
+            return []
+
+    def _read_tree(self, top: str) -> Iterator[tuple[str, FileStatus]]:
+        for page in self._tree_pages(top):
             for listed in page.entries:
                 path = paths.join(top, listed.path)
                 if is_ignored(listed.path):
@@ -142,7 +164,7 @@ class Watcher:
     def _tree_pages(self, top: str) -> Iterator[m.ListDirectoryReply]:
         try:
             yield from paged(self._core.ask, m.ListTree(top, "", m.LIST_LIMIT_MAX), m.ListDirectoryReply)
-        except _ABSENT as error:
+        except (errors.NotFound, errors.NotADirectory, errors.LinkLoop) as error:
             raise _Moved from error
 
     def _may_grow(self, path: str, listed: FileStatus) -> bool:
@@ -164,7 +186,9 @@ class Watcher:
         self._renew()
         try:
             reply = self._core.ask(m.Stat(path, is_itself=True, without_totals=True), m.StatReply)
-        except _ABSENT:
+        except _ABSENT as error:
+            if is_outside_grants(error) and paths.is_below(path, self._root):
+                self._core.ask(m.Stat(self._root, without_totals=True), m.StatReply)  # raises if its grant has ended
             reply = None
         self._schedule.growing.discard(path)
         if reply is None or reply.status.path != path:  # a symbolic link has replaced a directory above it

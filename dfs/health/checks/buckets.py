@@ -6,6 +6,7 @@ from typing import Final
 from dfs.health.codes import Code
 from dfs.health.findings import Finding, ok, problem
 from dfs.health.observation import BucketSetting, Observation
+from dfs.net.messages import KeyRecord, KeyRights
 from dfs.rules.formatting import NAMES_MAX, count_text, names_text
 
 _EFFECTS: Final = {  # the name of a setting, and the consequence if it has no effect
@@ -40,6 +41,11 @@ def why_inactive(setting: BucketSetting) -> str:
         return "the access key that set it no longer exists"
     if (status := key.status(setting.now_ms)) != "active":
         return f"the access key {key.name!r} that set it is {status}"
-    if not key.grants.rights_at(setting.bucket):
-        return f"the bucket is no longer in a directory of the access key {key.name!r} that set it"
+    if not may_configure(key, setting.bucket):
+        return f"the access key {key.name!r} that set it no longer has read, list and write on the bucket"
     return ""
+
+
+def may_configure(key: KeyRecord, bucket: str) -> bool:
+    """Whether a key has the rights on a bucket's directory without which its settings have no effect."""
+    return KeyRights.READ | KeyRights.LIST | KeyRights.WRITE in KeyRights(key.grants.rights_at(bucket))

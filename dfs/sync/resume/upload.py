@@ -177,7 +177,7 @@ class _Attempt:
         return gaps(data, self._file.size)
 
     def _may_save(self) -> bool:
-        if self._client.access.uses_key and self._client.keys.own().rights & _RIGHTS != _RIGHTS:
+        if self._client.grants().rights_at(self._commit.path) & _RIGHTS != _RIGHTS:
             return False
         with contextlib.suppress(NotFound):
             return not self._core.entry(self._commit.path).link
