@@ -44,7 +44,7 @@ CEILINGS: dict[str, dict[str, int]] = {
     # An atomic change of a tree may have 25,000 entries.
     "entries": {"Copy": 4, "SetReplication": 2},
     # Each path is resolved several times.
-    "depth": {"ApplyPull": 4, "CopyStep": 3, "RestoreSnapshot": 2, "WriteBack": 2},
+    "depth": {"ApplyPull": 4, "CopyStep": 3, "WriteBack": 2},
     # Each entry creates, records or removes 500 directories of its own.
     "chains": {
         "ApplyPull": 4,
@@ -53,7 +53,6 @@ CEILINGS: dict[str, dict[str, int]] = {
         "CommitTogether": 2,
         "Copy": 5,
         "CopyStep": 3,
-        "RestoreSnapshot": 2,
         "SetReplication": 2,
         "WriteBack": 2,
     },
@@ -93,7 +92,6 @@ CEILINGS: dict[str, dict[str, int]] = {
         "Concat": 3,
         "CopyStep": 3,
         "DeleteVersions": 2,
-        "RestoreSnapshot": 2,
     },
     # As for depth.
     "long_tables": {
@@ -103,7 +101,6 @@ CEILINGS: dict[str, dict[str, int]] = {
         "CommitTogether": 2,
         "CopyStep": 3,
         "RelocateExtents": 2,
-        "RestoreSnapshot": 2,
     },
 }
 # These replies are not paged, but fit in a frame. The ceilings are multiples of SIZE_MAX.

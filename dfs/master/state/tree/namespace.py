@@ -46,7 +46,7 @@ from dfs.net.attributes import (
 )
 from dfs.net.parts import NewAttributes, saturated
 from dfs.net.stamps import HISTORY_MARK, split_version
-from dfs.paths import INODE_MARK, ROOT, SNAPSHOTS, SNAPSHOTS_MARK, check_canonical, shown, split, split_snapshot
+from dfs.paths import INODE_MARK, ROOT, SNAPSHOTS, SNAPSHOTS_MARK, check_canonical, join, shown, split, split_snapshot
 from dfs.rules.inheritance import Inheritance
 from dfs.rules.upload_names import UPLOADS
 
@@ -233,6 +233,15 @@ class Namespace:
         The path is not validated: earlier feature levels accepted names and path lengths that `locate` refuses.
         """
         resolved = self._walk(path, components(path), False, self.sharing.unshare)
+        return self._add_aliases(resolved, self.sharing.unshare)
+
+    def locate_entry(self, directory: ResolvedPath, name: str) -> ResolvedPath:
+        """Like `locate_known`, for an entry of a live directory that is resolved for writing and not shared since."""
+        assert isinstance(directory.node, Directory), "only a directory has entries"
+        assert self.adopt is None, "the inode index is incomplete"
+        self.sharing.unshare(directory.node)
+        node = directory.node.entries.own(name, self.sharing.clone)
+        resolved = ResolvedPath(join(directory.path, name), [*directory.chain, directory.node], (), name, node)
         return self._add_aliases(resolved, self.sharing.unshare)
 
     def force(self, path: str, *, parents: bool = False, with_aliases: bool = True) -> ResolvedPath:

@@ -23,7 +23,7 @@ from dfs.master.state.tree.namespace import Namespace, ResolvedPath
 from dfs.master.state.tree.nodes import Directory, File, Node, node_below
 from dfs.net.attributes import with_bucket_settings, with_stamps_of
 from dfs.net.stamps import HISTORY
-from dfs.paths import is_below, join, shown
+from dfs.paths import basename, is_below, join, shown
 
 STEP_MAX = 4_000  # entries compared after each command; restoring one counts as `_RESTORE_COST` of them
 _RESTORE_COST: Final = 4
@@ -73,8 +73,8 @@ class Versions(Protocol):
     def keeps_history(self, directory: str) -> bool:
         """Whether the restore must neither remove, change nor add the history of a directory."""
 
-    def replacing(self, path: str) -> AbstractContextManager[None]:
-        """Enclose the creation, replacement or removal of an entry."""
+    def replacing(self, path: str, old: Node | None) -> AbstractContextManager[None]:
+        """Enclose the creation, replacement or removal of an entry. `old` is the node at `path`."""
 
 
 class RestoreStep:
@@ -96,30 +96,47 @@ class RestoreStep:
         self._restore_entry(resolved, self._root, "")
 
     def run(self) -> bool:
-        """Continue until the step's budget is used; return whether the restore is complete."""
-        while self._restore.stack and not self._is_spent:
-            self._continue(self._restore.stack[-1])
-        return not self._restore.stack
+        """Continue until the step's budget is used; return whether the restore is complete.
 
-    def _continue(self, frame: Frame) -> None:
+        Only the first directory is resolved from the root. Each later one is an entry or the parent of the previous.
+        """
+        stack, top = self._restore.stack, self._restore.path
+        if not stack:
+            return True
+        relative = stack[-1].path
+        resolved = self._namespace.locate_known(join(top, relative) if relative else top)
+        sources: list[Node | None] = [self._root]  # for each frame, the node at its path in the snapshot
+        for name in relative.split("/") if relative else ():
+            sources.append(node_below(sources[-1], (name,)))
+        while not self._is_spent:
+            self._continue(stack[-1], resolved, sources[-1])
+            if not stack:
+                return True
+            if len(stack) > len(sources):
+                resolved = self._namespace.locate_entry(resolved, basename(stack[-1].path))
+                sources.append(node_below(sources[-1], (resolved.name,)))
+            elif len(stack) < len(sources):
+                resolved = resolved.parent()
+                sources.pop()
+        return False
+
+    def _continue(self, frame: Frame, resolved: ResolvedPath, saved: Node | None) -> None:
         """Restore the next batch of a directory's entries, stopping at the first subdirectory that needs work."""
-        path = join(self._restore.path, frame.path) if frame.path else self._restore.path
-        resolved = self._namespace.locate_known(path)
-        live, names = resolved.node, frame.path.split("/") if frame.path else ()
-        source = Directory(0, 0, 0) if frame.is_displaced else node_below(self._root, names)
+        path, live = resolved.path, resolved.node
+        source = Directory(0, 0, 0) if frame.is_displaced else saved
         assert isinstance(live, Directory), "a restored directory has disappeared"
         assert isinstance(source, Directory), "a snapshot has changed"
         self._budget -= _RESTORE_COST
         self._work.spend(work_at(path))
         if has_history(live) and not has_history(source) and not self._versions.keeps_history(path):
             # First, because it would keep the history of a subdirectory from being restored.
-            self._restore_entry(self._namespace.locate_known(join(path, HISTORY)), None, "")
+            self._restore_entry(self._namespace.locate_entry(resolved, HISTORY), None, "")
         pairs, has_more = ([], False) if live.entries is source.entries else _next_pairs(live, source, frame.after)
         for name, present, wanted in pairs:
             self._budget -= 1
             is_skipped = name == HISTORY and self._versions.keeps_history(path)
             if not is_skipped and (present is None or wanted is None or not _is_unchanged(present, wanted)):
-                self._restore_entry(self._namespace.locate_known(join(path, name)), wanted, _relative(frame.path, name))
+                self._restore_entry(self._namespace.locate_entry(resolved, name), wanted, _relative(frame.path, name))
             top = self._restore.stack[-1]
             if top is frame or not top.is_displaced:
                 frame.after = name
@@ -155,7 +172,7 @@ class RestoreStep:
             # Hard links in a tree that is discarded whole would stay in the link counts until the tree is released.
             self._restore.stack.append(Frame(relative, is_displaced=True))
             return
-        with self._versions.replacing(resolved.path):
+        with self._versions.replacing(resolved.path, present):
             self._replace_entry(resolved, wanted, relative)
 
     def _replace_entry(self, resolved: ResolvedPath, wanted: Node | None, relative: str) -> None:
@@ -164,6 +181,8 @@ class RestoreStep:
             namespace.discard(resolved, self._now_us)
         if isinstance(wanted, Directory):
             made = Directory(namespace.allocate_id(), self._now_us, self._now_us, wanted.attributes)
+            # With its final path bounds from the start, no descendant has to raise those of all its ancestors.
+            made.reach_depth, made.reach_size = wanted.reach_depth, wanted.reach_size
             namespace.link(resolved, made, self._now_us)
             self._restore.stack.append(Frame(relative))
         elif wanted is not None:

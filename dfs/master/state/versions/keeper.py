@@ -234,8 +234,8 @@ class Keeper(NamedTuple):
         return any(root != directory or not self.roots[root] for root in self.roots.overlapping(directory))
 
     @contextmanager
-    def replacing(self, path: str) -> Iterator[None]:
-        self.displace(path, old := self.node(path))
+    def replacing(self, path: str, old: Node | None) -> Iterator[None]:
+        self.displace(path, old)
         yield
         if self.roots and isinstance(old, Directory):
             self.forget_roots(path, old)

@@ -10,6 +10,7 @@ from dfs.master.state.tree import budget
 from dfs.net import messages as m
 from dfs.net.parts import NewAttributes, PackedFile
 from dfs.rules.feature_level import LEVEL, LEVEL_PREVIOUS
+from tests.support.call_counts import counted_here
 from tests.support.in_process.single_master import Master
 
 pytestmark = pytest.mark.long
@@ -143,3 +144,19 @@ def test_restore_takes_steps_by_work(level, is_stepped):
     master.do(m.RestoreSnapshot, "/b", "s")
     assert (master.state.parts.restore is not None) == is_stepped
     assert master.stat("/b").file_count == len(PATHS)
+
+
+def test_work_of_a_restore_is_linear_in_the_depth():
+    def calls(depth):
+        master = Master()
+        master.put(f"/b{'/saved' * depth}/f")
+        master.do(m.CreateSnapshot, "/b", "s")
+        master.do(m.Rename, "/b/saved", "/b/displaced")
+        master.state.check_invariants = lambda: None  # it resolves every path
+        with counted_here() as counted:
+            master.do(m.RestoreSnapshot, "/b", "s")
+            master.settle()
+        assert (master.stat("/b").file_count, master.stat("/b").directory_count) == (1, depth)
+        return sum(count for (_, function), count in counted.items() if function.startswith("dfs.master.state.tree"))
+
+    assert calls(200) <= 12 * calls(20)
