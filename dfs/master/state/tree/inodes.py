@@ -50,6 +50,7 @@ class InodeIndex:
         self._firsts = [0]  # the lowest inode number that belongs in each block
         self._blocks = [b"\0"]
         self.watched: Container[int] = ()  # reset when one of these inodes gains or loses a name
+        self._indivisible = 0, b""  # the last oversized block that holds only one inode, so that it is scanned once
 
     def _block_to_change(self, inode: int) -> int:
         if inode in self.watched:
@@ -58,15 +59,18 @@ class InodeIndex:
 
     def add(self, inode: int, parent: int, name: str) -> None:
         number = self._block_to_change(inode)
-        block = self._blocks[number] = self._blocks[number] + b"%x/%x/%s\0" % (inode, parent, name.encode())
-        if len(block) > BLOCK_SIZE_MAX:
+        old = self._blocks[number]
+        block = self._blocks[number] = old + b"%x/%x/%s\0" % (inode, parent, name.encode())
+        if len(block) <= BLOCK_SIZE_MAX:
+            return
+        if (inode, old) == self._indivisible or block.count(b"\0%x/" % inode) == block.count(b"\0") - 1:
+            self._indivisible = inode, block  # all rows are hard links of one file
+        else:
             self._split(number, inode)
 
     def _split(self, number: int, added: int) -> None:
         """Split an index block between two inodes. Inodes added in ascending order leave full blocks behind."""
         block = self._blocks[number]
-        if block.count(b"\0%x/" % added) == block.count(b"\0") - 1:  # all are hard links of one file
-            return
         rows = [(int(row[: row.index(b"/")], 16), row) for row in block.split(b"\0")[1:-1]]
         inodes = sorted({inode for inode, _ in rows})
         first = added if added == inodes[-1] and number == len(self._blocks) - 1 else inodes[len(inodes) // 2]

@@ -568,7 +568,12 @@ class Namespace:
         file.ctime_us, self.has_hard_links = now_us, True
         self.link(target, file, now_us)
         target.aliases = [source, *source.aliases]
-        self.changed(target)
+        file.link_count = link_count = 1 + len(target.aliases)
+        for alias in target.aliases:  # no other field changes, so this replaces the much slower `changed`
+            record: File = alias.node  # type: ignore[assignment]
+            record.ctime_us = now_us
+            record.link_count = link_count
+        self.changes.append((0, "", file.inode))
 
     def discard(self, resolved: ResolvedPath, now_us: int) -> None:
         """Remove a name without using the trash.
@@ -690,7 +695,7 @@ class Namespace:
         for alias in aliases:
             record = alias.node
             assert isinstance(record, File), "an indexed path does not exist"
-            if record == relinked:  # no other field differs, as after link(2) or unlink(2)
+            if record == relinked:  # no other field differs, as after rename(2) or unlink(2)
                 record.ctime_us, record.link_count = ctime_us, link_count
                 continue
             if (record.size, record.replication) != (file.size, file.replication):

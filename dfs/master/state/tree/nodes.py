@@ -383,6 +383,11 @@ class File(msgspec.Struct, gc=False):
         return self.attributes.replication
 
 
+# msgspec overrides these two only to maintain GC tracking, which is off. With the defaults, CPython specializes the
+# assignment of a field, which is then three times as fast. Each new hard link assigns to all records of its file.
+File.__setattr__, File.__delattr__ = object.__setattr__, object.__delattr__  # type: ignore[method-assign]
+
+
 @dataclass(slots=True, eq=False)
 class Directory:
     """A directory, with usage totals for its subtree that exclude the directory itself."""
