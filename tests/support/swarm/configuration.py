@@ -68,7 +68,7 @@ LOSSES = ("restore", "import-export", "roll-back")  # each returns the masters t
 RECOVERIES = (*zip(COPIES, LOSSES, strict=True), ("export", "import-export", "import-export"))
 MEMBERSHIP = ("add-master", "remove-master")
 ROTATION = ("add-secret", "use-secret", "drop-secret")
-EVENTS = (*COPIES, *LOSSES, *MEMBERSHIP, *ROTATION, "delete-strays", "drain-disk", "reset-time")
+EVENTS = (*COPIES, *LOSSES, *MEMBERSHIP, *ROTATION, "delete-strays", "drain-disk", "reset-time", "regrant")
 ALL_RIGHTS = ("read", "list", "append", "write")
 
 
@@ -294,7 +294,8 @@ def _events(rng: random.Random) -> tuple[str, ...]:
     procedures += [rotation, drain, reset]
     turns = [iterator for events in procedures for iterator in [iter(events)] * len(events)]
     rng.shuffle(turns)
-    return tuple(map(next, turns))
+    regrant = ("regrant",) if len(turns) % 2 else ()
+    return (*regrant, *map(next, turns))
 
 
 def _credential(rng: random.Random, key_share: float, always: tuple[str, ...] = ()) -> Credential:

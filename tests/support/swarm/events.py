@@ -260,6 +260,13 @@ class Events:
 
     # --- disks and clocks
 
+    def regrant(self) -> None:
+        """Give each key two more grants and end one, which must not disturb the work in its own directory."""
+        for path in sorted(self._directory.glob("key-*")):
+            for project in ("kept", "left"):
+                self._admin.keys.grant(path.name, f"/projects/{project}", c.ALL_RIGHTS)
+            self._admin.keys.remove_grant(path.name, "/projects/left")
+
     def drain_disk(self) -> None:
         server = self._cluster.config.chunk_servers[0]
         drained, kept = server.data_dirs

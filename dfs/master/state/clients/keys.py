@@ -7,10 +7,10 @@ dropped when the table is full.
 from collections.abc import Iterator
 from heapq import nsmallest
 from itertools import takewhile
-from typing import Final
+from typing import Any, Final
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from dfs.errors import LimitExceeded, NotFound
 from dfs.master.state.path_table import PathTable
@@ -150,6 +150,11 @@ class KeyRows(msgspec.Struct, frozen=True, array_like=True, tag=119):
     rows: list[KeyRecord]  # in the order of their last change; absent before LEVEL_KEYS
 
 
+def _row(key: KeyRecord) -> Any:
+    """Omit the fields of `LEVEL_GRANTS` unless they are used, so that the checkpoints of lower levels do not change."""
+    return key if key.granted else astuple(key)[: KeyRecord.__struct_fields__.index("granted")]
+
+
 def _restore(keys: KeyTable, key: KeyRecord) -> None:
     require(len(key.key_id) == ID_SIZE and keys.get(key.key_id) is None, "invalid access key ID")
     keys.put(key)
@@ -163,7 +168,9 @@ KEYS: Final = Table[KeyTable, KeyRecord](
         "granted": ExportField("granted", is_omitted_if_empty=True),
         "reductions": ExportField("reductions", is_omitted_if_empty=True),
     },
-    rows=lambda keys: ((160 + len(key.root) + sum(100 + len(it.path) for it in key.granted), key) for key in keys),
+    rows=lambda keys: (
+        (160 + len(key.root) + sum(100 + len(it.path) for it in key.granted), _row(key)) for key in keys
+    ),
     restore=_restore,
     check_invariants=KeyTable.check_invariants,
     on_restore=lambda keys, restore: keys.disable_all(restore.calendar_ms),
