@@ -63,9 +63,9 @@ class OutlinedParts(StateParts):
         vars(self).update(vars(parts))
         self._path, self._outline = path, outline(parts, key, path, LIST | declared.needs(request)[0].rights)
 
-    def find(self, path: str) -> Node:
+    def find(self, path: str, *, is_browsing: bool = False) -> Node:
         if not is_below(self._path, path):
-            return super().find(path)
+            return super().find(path, is_browsing=is_browsing)
         if self._outline is None:
             raise NotFound(f"{shown(self._path)} does not exist")
         return self._outline  # above the ancestor, a handler only checks for a directory

@@ -8,7 +8,8 @@ The holder ID of a client with an access key is prefixed with the key's ID, so n
 
 Below feature level 4, locks are released when their lease expires. From then on they stay, but block nobody: a request
 that conflicts with one *evicts* it, and *fences* its holder. A fenced ID can never be renewed or pass as a fencing
-token. Its remaining locks stay, as expired ones, until the client moves them to a new ID.
+token. Its remaining locks stay, as expired ones, until the client moves them to a new ID. A holder whose
+access key loses a grant is fenced too, but keeps its other locks for the rest of its lease.
 
 Leases age only while a leader is serving: each `ExpireLocks` command carries the time that the leader measured. Neither
 an outage of the masters nor a change of their clocks can therefore expire or extend a lease.
@@ -24,7 +25,7 @@ import msgspec
 from dfs.errors import Conflict, LimitExceeded
 from dfs.master.state.clients.keys import KEY_SHARE, is_crowded
 from dfs.master.state.levels import LEVEL_FIRST, LEVEL_KEY_LIMITS
-from dfs.master.state.table import UNCHANGED, Table, hex_field, require
+from dfs.master.state.table import UNCHANGED, ExportField, Table, hex_field, require
 from dfs.net.lock_ranges import Lock, LockKey, first_conflict, with_lock, without_range
 from dfs.net.messages import HOLDER_LEASE_MS
 from dfs.rules.ids import ID_SIZE, id_text
@@ -43,6 +44,7 @@ class Holder(msgspec.Struct, gc=False):
     renewed_ms: int
     keys: set[LockKey] = msgspec.field(default_factory=set)
     is_fenced: bool = False
+    keeps_lease: bool = False  # although it is fenced
 
 
 class LockTable:
@@ -73,7 +75,7 @@ class LockTable:
     def is_expired(self, holder: bytes) -> bool:
         """Whether other clients may take the locks of a registered holder."""
         known = self._holders[holder]
-        return known.is_fenced or self._served_ms - known.renewed_ms >= HOLDER_LEASE_MS
+        return (known.is_fenced and not known.keeps_lease) or self._served_ms - known.renewed_ms >= HOLDER_LEASE_MS
 
     def renew_lease(self, holder: bytes, *, is_new: bool) -> None:
         """Renew a holder's lease, or start one if `is_new`. Raise `Conflict` if it has lost a lock."""
@@ -127,12 +129,12 @@ class LockTable:
         self.forget(*expired)
         return len(expired)
 
-    def evict(self, key: LockKey, holder: bytes) -> None:
+    def evict(self, key: LockKey, holder: bytes, *, keeps_lease: bool = False) -> None:
         """Remove a holder's locks on one file, and fence the holder."""
         known = self._holders[holder]
         self._put(key, [lock for lock in self._locks[key] if lock.holder != holder])
         known.keys.remove(key)
-        known.is_fenced = True
+        known.keeps_lease, known.is_fenced = keeps_lease and not self.is_expired(holder), True
         if not known.keys:
             self.forget(holder)
 
@@ -243,12 +245,13 @@ class LockTable:
         self._holders[holder] = Holder(self._served_ms - silent_ms)
         _count_for_key(self._key_holders, holder, 1)
 
-    def fenced(self) -> Iterator[bytes]:
+    def fenced(self) -> Iterator[FencedRow]:
         """Yield the fenced holders for a checkpoint. `restore_fenced` loads them."""
-        return (holder for holder, known in self._holders.items() if known.is_fenced)
+        return (FencedRow(holder, known.keeps_lease) for holder, known in self._holders.items() if known.is_fenced)
 
-    def restore_fenced(self, holder: bytes) -> None:
-        self._holders[holder].is_fenced = True
+    def restore_fenced(self, row: FencedRow) -> None:
+        known = self._holders[row.holder]
+        known.is_fenced, known.keeps_lease = True, row.keeps_lease
 
     def locks(self) -> Iterator[tuple[LockKey, Lock]]:
         """Yield (key, lock) sorted by key, for a checkpoint. `restore` loads them."""
@@ -283,7 +286,7 @@ class LockTable:
         ):
             counted = Counter(key_id for holder in holders if (key_id := holder[:-ID_SIZE]))
             assert dict(counter) == dict(counted), "the counts of an access key's locks are wrong"
-        assert all(keys[holder] for holder in self.fenced()), "a fenced holder has no locks"
+        assert all(keys[row.holder] for row in self.fenced()), "a fenced holder has no locks"
         renewals = [known.renewed_ms for known in self._holders.values()]
         assert renewals == sorted(renewals), "holders are not ordered by last renewal"
 
@@ -327,10 +330,11 @@ class LockRows(msgspec.Struct, frozen=True, array_like=True, tag=19):
     rows: list[LockRow]  # sorted by inode, lock type and range
 
 
-class FencedRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class FencedRow(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_defaults=True):
     """A lock holder that has lost some of its locks."""
 
     holder: bytes
+    keeps_lease: bool = False
 
 
 class FencedRows(msgspec.Struct, frozen=True, array_like=True, tag=120):
@@ -355,7 +359,7 @@ def _restore_lock(locks: LockTable, row: LockRow) -> None:
 
 def _restore_fenced(locks: LockTable, row: FencedRow) -> None:
     require(locks.has_holder(row.holder), "a fenced lock holder is unknown")
-    locks.restore_fenced(row.holder)
+    locks.restore_fenced(row)
 
 
 HOLDERS: Final = Table[LockTable, HolderRow](
@@ -387,8 +391,8 @@ LOCKS: Final = Table[LockTable, LockRow](
 FENCED_HOLDERS: Final = Table[LockTable, FencedRow](
     piece=FencedRows,
     export_name="fenced",
-    export_fields={"holder": hex_field("holder")},
-    rows=lambda locks: ((40, FencedRow(holder)) for holder in locks.fenced()),
+    export_fields={"holder": hex_field("holder"), "keeps_lease": ExportField("keeps_lease", is_omitted_if_empty=True)},
+    rows=lambda locks: ((40, row) for row in locks.fenced()),
     restore=_restore_fenced,
     check_invariants=LockTable.check_invariants,
     on_restore=UNCHANGED,

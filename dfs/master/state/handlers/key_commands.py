@@ -176,7 +176,7 @@ def _release_unreachable(parts: StateParts, key: m.KeyRecord) -> None:
         needed = {(file, APPEND if lock.is_exclusive else READ) for file, lock in parts.locks.held_by(holder)}
         lost = {file for file, rights in needed if reach.path_of(file.inode, rights) is None}
         for file in sorted(file for file in lost if file.inode < SNAPSHOT_INODES):  # the others have no known place
-            parts.locks.evict(file, holder)
+            parts.locks.evict(file, holder, keeps_lease=True)
     for delegate in parts.delegates.values():
         held = map(reach.rights_at, delegate.directories if delegate.id[:-ID_SIZE] == key.key_id else ())
         if any((READ | LIST | WRITE) & ~rights for rights in held):

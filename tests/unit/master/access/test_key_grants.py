@@ -157,7 +157,7 @@ def test_trash_shows_what_was_deleted_where_the_key_may_list(world):
 def test_lost_rights_end_their_locks_tokens_and_feed(world, change):
     user, admin = member(world, x=ALL), world.admin
     kept, lost = (FileLock(user.put(path).inode, 1, True, True, 0, LOCK_END) for path in ("/home/f", "/p/x/f"))
-    user.do(m.LockFile, b"o" * 16, kept, True)
+    user.do(m.LockFile, HOLDER, kept, True)
     user.do(m.LockFile, HOLDER, lost, True)
     feed = user.do(m.FollowChanges, 0, 0, user.session, 0)
     token = user.do(m.Allocate, 1).chunks[0].token
@@ -166,6 +166,9 @@ def test_lost_rights_end_their_locks_tokens_and_feed(world, change):
     admin.do(change[0], "k", "/p/x", *change[1:])
     assert [admin.do(m.GetLock, HOLDER, it).blocker is None for it in (kept, lost)] == [False, True]
     assert user.code(m.KeepLocks, HOLDER) == "conflict"
+    loaded = MasterState()
+    loaded.load(world.state.dump())
+    assert not loaded.parts.locks.is_expired(user.caller.key_id + HOLDER)
     assert user.do(m.FollowChanges, feed.feed, feed.last, user.session, 0).is_gap
     assert world.state.parts.keys.reductions(world.state.parts.calendar_ms) == ((user.caller.key_id, 2),)
     assert (token[26], user.do(m.Allocate, 1).chunks[0].token[26]) == (1, 2), "the generations of the tokens"
