@@ -46,7 +46,18 @@ from dfs.net.attributes import (
 )
 from dfs.net.parts import NewAttributes, saturated
 from dfs.net.stamps import HISTORY_MARK, split_version
-from dfs.paths import INODE_MARK, ROOT, SNAPSHOTS, SNAPSHOTS_MARK, check_canonical, join, shown, split, split_snapshot
+from dfs.paths import (
+    INODE_MARK,
+    ROOT,
+    SNAPSHOTS,
+    SNAPSHOTS_MARK,
+    check_canonical,
+    is_in_trash,
+    join,
+    shown,
+    split,
+    split_snapshot,
+)
 from dfs.rules.inheritance import Inheritance
 from dfs.rules.upload_names import UPLOADS
 
@@ -310,6 +321,8 @@ class Namespace:
             return
         if split_version(path) and self.has_versions:
             raise ReadOnly(f"{shown(path)} is a file version, which is read-only; see `dfs versions`")
+        if self.has_former_directories and is_in_trash(path):
+            raise ReadOnly(f"{shown(path)} is in the trash, which is read-only; copy it, or see `dfs undelete`")
         directory, inner = in_snapshot
         if not inner:
             raise InvalidName(

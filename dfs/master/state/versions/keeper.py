@@ -128,7 +128,7 @@ class Keeper(NamedTuple):
         if skip_trash or not self.trash_ms or stamp_in(file).is_marker:
             self.namespace.sharing.release(file)
         else:
-            self.namespace.add_to_trash(path, file, self.trash_ms)
+            self.namespace.trash.hide(self.namespace.add_to_trash(path, file, self.trash_ms))
 
     def take_old(self, path: str, version_id: str) -> File:
         """Unlink a version. The caller must then prune its name."""
