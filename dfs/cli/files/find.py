@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Callable, Iterator
-from functools import lru_cache, partial
+from functools import cache, lru_cache, partial
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
@@ -19,6 +19,7 @@ from dfs.cli.owners import group_number, user_number
 from dfs.cli.quantities import AgeBound, Count, SizeBound
 from dfs.cli.windows_arguments import check_cluster_patterns
 from dfs.errors import InvalidArgument
+from dfs.net.messages import KeyRights
 from dfs.net.parts import FileStatus, Kind
 from dfs.paths import from_local, join
 from dfs.rules.formatting import shell_quote
@@ -180,6 +181,7 @@ def find_command(
         raise click.UsageError(str(error)) from None
     tests_content = any(test.name in CONTENT_TESTS for test in tests)
     growing_files = lru_cache(maxsize=1)(partial(_growing_files, cli))
+    grants = cache(lambda: cli.client.grants() if cli.client.access.uses_key else None)
     failures = cli.failures()
 
     def is_wanted(operand: Operand, status: FileStatus) -> bool:
@@ -192,7 +194,8 @@ def find_command(
         with failures.catch():
             # One survey of the tree takes far fewer requests than one for each file, but has no depth limit.
             surveyed = operand if deletes or maxdepth is not None else root
-            if operand.path in growing_files(surveyed.path):
+            granted = (held := grants()) and held.root_of(operand.path, KeyRights.LIST)  # ancestors have no survey
+            if operand.path in growing_files(max(surveyed.path, granted or "", key=len)):
                 return is_wanted(operand, replace(cli.client.stat(operand.path), mtime_ms=now_ms))
             return not deletes or is_wanted(operand, cli.client.stat(operand.path))
         return False

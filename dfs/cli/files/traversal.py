@@ -1,37 +1,53 @@
 """The traversal of a tree for `find` and `du --by-owner`, which reports the directories that it cannot list."""
 
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 
 from dfs.cli.context import Cli
 from dfs.cli.exit_codes import Failures
 from dfs.cli.operands import Operand
+from dfs.errors import AccessDenied
 from dfs.net.parts import FileStatus, Kind
 
+type Visit = tuple[Operand, FileStatus, int]  # with the depth below the root
 
-def walk(
-    cli: Cli, root: Operand, status: FileStatus, depth_max: int | None, failures: Failures
-) -> Iterator[tuple[Operand, FileStatus, int]]:
-    """Yield (operand, status, depth) in pre-order, holding one listing page per level in memory."""
-    yield root, status, 0
-    if status.kind is Kind.DIRECTORY and depth_max is None:  # one page then covers many directories
-        with failures.catch():
-            for path, listed in cli.client.walk(root.path):
-                relative = path.removeprefix(root.path).lstrip("/")
-                yield root.child(relative), listed, relative.count("/") + 1
-            cli.client.stat(root.path)  # the walk ends without an error if the root is moved meanwhile
-        return
+
+def walk(cli: Cli, root: Operand, status: FileStatus, depth_max: int | None, failures: Failures) -> Iterator[Visit]:
+    """Yield the root and its entries in pre-order, holding one listing page per level in memory."""
     stack: list[tuple[Operand, Iterator[FileStatus]]] = []
-    if status.kind is Kind.DIRECTORY and depth_max != 0:
-        stack.append((root, cli.client.list(root.path)))
+
+    def visit(operand: Operand, status: FileStatus) -> Iterator[Visit]:
+        yield operand, status, len(stack)
+        if status.kind is not Kind.DIRECTORY or len(stack) == depth_max:
+            return
+        with failures.catch():
+            if depth_max is not None or not (yield from _whole_tree(cli, operand, len(stack))):
+                stack.append((operand, cli.client.list(operand.path)))
+
+    yield from visit(root, status)
     while stack:
-        operand, entries = stack[-1]
+        directory, entries = stack[-1]
         entry: FileStatus | None = None
         with failures.catch():
             entry = next(entries, None)
         if entry is None:
             stack.pop()
-            continue
-        child = operand.child(entry.path)
-        yield child, entry, len(stack)
-        if entry.kind is Kind.DIRECTORY and len(stack) < (depth_max or 0):
-            stack.append((child, cli.client.list(child.path)))
+        else:
+            yield from visit(directory.child(entry.path), entry)
+
+
+def _whole_tree(cli: Cli, top: Operand, depth: int) -> Generator[Visit, None, bool]:
+    """Yield everything below a directory, with many directories in each page.
+
+    Return False if that is denied from the start, as it is above a grant without the list right.
+    """
+    has_begun = False
+    try:
+        for path, listed in cli.client.walk(top.path):
+            has_begun, relative = True, path.removeprefix(top.path).lstrip("/")
+            yield top.child(relative), listed, depth + relative.count("/") + 1
+    except AccessDenied:
+        if has_begun:
+            raise
+        return False
+    cli.client.stat(top.path)  # the walk ends without an error if the directory is moved meanwhile
+    return True

@@ -124,7 +124,7 @@ def df_command(cli: Cli, path: str | None, human: bool, inodes: bool, as_json: b
     alive = [server for server in status.servers if server.state != "dead"]
     capacity, free = room(alive)
     space, uses_key = status.space, cli.client.access.uses_key
-    roots = roots_below(cli, cli.root) if space.directory_count else []
+    roots = roots_below(cli, cli.top) if space.directory_count else []
     if as_json:
         document, known = df_json(status, capacity, free), ("capacity", "used", "free", "replication", "chunk_size")
         document = withheld(document, (*known, *space_figures_for_key(status))) if uses_key else document
@@ -150,8 +150,8 @@ def df_command(cli: Cli, path: str | None, human: bool, inodes: bool, as_json: b
     files = "files", space.live_size, f"{count_text(space.file_count, 'file')} (size without replicas)"
     if uses_key:
         output.lines(output.table([(files[0], size(files[1]), files[2])], right=(1,)) if space.inode_count else [])
-        output.message("an access key sees only the usage of its own directory, and only with the list right")
-        report_share(cli, cli.root, roots)
+        output.message("an access key sees only the usage of its own directories, and only with the list right")
+        report_share(cli, cli.top, roots)
         return
     entries, snapshots = count_text(space.trash_count, "entry", "entries"), count_text(space.snapshot_count, "snapshot")
     chunks, garbage = count_text(space.chunk_count, "chunk"), count_text(space.garbage_count, "chunk")

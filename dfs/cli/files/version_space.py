@@ -53,7 +53,7 @@ def without_versions(status: FileStatus, roots: list[VersioningStatus]) -> FileS
 
 def emptiness_test(cli: Cli) -> Callable[[str, FileStatus], bool]:
     """Return a test for empty files and directories. It lists only those that have the name of a versioned one."""
-    names = cache(lambda: {paths.basename(root.path) for root in roots_below(cli, cli.root)})
+    names = cache(lambda: {paths.basename(root.path) for root in roots_below(cli, cli.top)})
 
     def is_empty(path: str, status: FileStatus) -> bool:
         if status.directory_count and paths.basename(path) in names():

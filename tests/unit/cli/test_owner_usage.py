@@ -1,11 +1,15 @@
-"""`dfs du --by-owner` divides the usage of `du` and of a quota among owners."""
+"""`dfs du --by-owner` divides the usage of `du` and of a quota among owners; it, `df` and `find` follow grants."""
 
 import itertools
 import json
 
 import pytest
+from click.testing import CliRunner
 
-from dfs.client import VersioningState
+from dfs.cli.context import Cli
+from dfs.cli.group import cli
+from dfs.client import DfsClient, VersioningState
+from dfs.client.rpc.connections import ClusterAccess
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.in_process.commands import Dfs
 
@@ -106,3 +110,52 @@ def test_options_and_several_paths(admin, top):
     ]
     assert "mutually exclusive" in dfs.error("du", "--by-owner", "-d", "1", top)
     assert f"{top}/missing" in dfs.error("du", "--by-owner", top, f"{top}/missing")
+
+
+@pytest.fixture
+def member(admin, top):
+    """Yield the client of a key that has two of the three directories in `top`. One of them has an old version."""
+    for name, size, uid in (("home/ann/f", 1, ANN), ("home/bob/f", 7000, BOB), ("work/f", 200, BOB)):
+        put(admin, f"{top}/{name}", size, uid)
+    admin.versioning.set(f"{top}/work", VersioningState.ENABLED)
+    put(admin, f"{top}/work/f", 30, ANN)
+    file = admin.keys.key_file(admin.keys.create(top[1:], f"{top}/home/ann", "read,list,write"))
+    admin.keys.grant(top[1:], f"{top}/work", "read,list,write")
+    with DfsClient(ClusterAccess(file.key.cluster, file.masters, key=file.key)) as client:
+        yield client
+
+
+def test_ancestors_show_the_usage_and_files_of_the_grants(member, top):
+    dfs = Dfs(member)
+    assert by_owner(member, "/")[:2] == [(BOB, 200, 400, 400, 1), (ANN, 31, 62, 0, 2)]
+    assert sum(row[1] for row in by_owner(member, "/")) == 231
+    assert dfs("du", top).decode().split() == ["1", "2", f"{top}/home", "230", "460", f"{top}/work"]
+    assert "200 B in 1 old version" in dfs.warnings("du", "-s", "/")
+    space = json.loads(dfs("df", "--json", top))
+    assert (space["live_size"], space["versions"]["size"]) == (231, 200)
+    files = [f"{top}/home/ann/f", f"{top}/work/f"]
+    for tests in ("-type f", f"-user {ANN}", "-size +0", "-type f -mmin -60", "-maxdepth 9 -size +0"):
+        assert dfs("find", "/", *tests.split()).decode().split() == files, tests
+    dfs("find", "/", "-size", "+0", "-delete")
+    assert dfs("find", "/", "-empty").decode().split() == [f"{top}/home/ann", f"{top}/work"]
+
+
+def test_a_grant_without_the_list_right_does_not_hide_the_others(admin, member, top):
+    put(admin, f"{top}/inbox/secret", 9000, BOB)
+    put(admin, f"{top}/inbox/ann/f", 4, ANN)
+    put(admin, f"{top}/drop/secret", 9000, BOB)
+    for name, rights in (("drop", "write"), ("inbox", "write"), ("inbox/ann", "list")):
+        admin.keys.grant(top[1:], f"{top}/{name}", rights)
+
+    def run(*words):
+        result = CliRunner().invoke(cli, words, obj=Cli(client=member), catch_exceptions=False)
+        (error,) = [line for line in result.stderr.splitlines() if "old version" not in line]
+        assert result.exit_code, result.output
+        assert f"{top}/drop" in error
+        return result.stdout
+
+    files = [f"{top}/{name}/f" for name in ("home/ann", "inbox/ann", "work")]
+    assert run("find", "/", "-size", "+0").split() == files
+    assert run("find", "/", "-mindepth", "4").split() == files[:2]
+    assert sum(it["size"] for it in json.loads(run("du", "--by-owner", "--json", "/"))) == 235
+    assert run("du", "-d", "3", "/").split()[:3] == ["235", "470", top]
