@@ -18,7 +18,7 @@ an outage of the masters nor a change of their clocks can therefore expire or ex
 from collections import Counter, OrderedDict
 from collections.abc import Iterator
 from itertools import islice, takewhile
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -330,7 +330,7 @@ class LockRows(msgspec.Struct, frozen=True, array_like=True, tag=19):
     rows: list[LockRow]  # sorted by inode, lock type and range
 
 
-class FencedRow(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_defaults=True):
+class FencedRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A lock holder that has lost some of its locks."""
 
     holder: bytes
@@ -355,6 +355,11 @@ def _lock_rows(locks: LockTable) -> Iterator[tuple[int, LockRow]]:
 def _restore_lock(locks: LockTable, row: LockRow) -> None:
     lock = Lock(row.start, row.end, row.holder, row.owner, row.is_exclusive, row.pid)
     locks.restore(LockKey(row.inode, row.is_flock), lock)
+
+
+def _stored(row: FencedRow) -> Any:
+    """Omit the field of `LEVEL_GRANTS` unless it is set, so that the checkpoints of lower levels do not change."""
+    return row if row.keeps_lease else (row.holder,)
 
 
 def _restore_fenced(locks: LockTable, row: FencedRow) -> None:
@@ -392,7 +397,7 @@ FENCED_HOLDERS: Final = Table[LockTable, FencedRow](
     piece=FencedRows,
     export_name="fenced",
     export_fields={"holder": hex_field("holder"), "keeps_lease": ExportField("keeps_lease", is_omitted_if_empty=True)},
-    rows=lambda locks: ((40, row) for row in locks.fenced()),
+    rows=lambda locks: ((40, _stored(row)) for row in locks.fenced()),
     restore=_restore_fenced,
     check_invariants=LockTable.check_invariants,
     on_restore=UNCHANGED,
