@@ -18,8 +18,9 @@ from dfs import paths
 from dfs.client import DfsClient
 from dfs.client.namespace import core_of
 from dfs.errors import InvalidName, LinkLoop, NoAttribute, NotADirectory, NotFound
+from dfs.health.checks.buckets import may_configure as may_configure  # noqa: PLC0414 - exported
 from dfs.http.messages import require_thread
-from dfs.net.messages import KeyRecord, KeyRights
+from dfs.net.messages import KeyRights
 from dfs.net.parts import BUCKET_XATTRS, FileStatus, Kind, NewAttributes
 
 SettingKind = Literal["policy", "cors", "lifecycle", "tagging"]
@@ -57,11 +58,6 @@ def bucket_status(node: DfsClient, path: str) -> FileStatus:
 def overlaps_versioning(client: DfsClient, path: str) -> bool:
     """Whether a bucket, or a directory above or inside it, is versioned."""
     return client.versioning.effective(path) is not None or any(client.versioning.list(path))
-
-
-def may_configure(key: KeyRecord, bucket: str) -> bool:
-    """Whether an access key may change the settings of the bucket at this path, and those may act as the key."""
-    return key.grants.rights_at(bucket) & OWNER_RIGHTS == OWNER_RIGHTS
 
 
 def settings_of(status: FileStatus) -> SettingTable:
