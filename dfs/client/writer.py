@@ -500,4 +500,5 @@ class _StreamingUpload:
             self._changed.notify_all()
 
     def _store_once(self, chunk: _GrowingChunk) -> NewChunk:
-        return self._upload.store_part(chunk, self._path, self._allocator, self._allocator.keep, self._cancellation)
+        allocator = self._allocator
+        return self._upload.store_part(chunk, self._path, allocator, allocator.keep, self._cancellation, is_file=True)

@@ -37,7 +37,7 @@ class Transfers:
         health = ServerHealth()
         self.reader = ReplicaReader(pool, health, self._local, timeout_s, rack=reads.rack, is_hedged=reads.hedged)
         writer, reserve = ChunkWriter(pool, health, timeout_s), ChunkReserve(masters, health)
-        self.upload = Upload(masters, calls, timeout_s, writer, reserve, parallel)
+        self.upload = Upload(masters, calls, timeout_s, writer, reserve, parallel, uses_key=access.uses_key)
         self.download = Download(masters, pool, self.reader, timeout_s, parallel, stale_ms)
 
     def appender(self, path: str, *, create: bool, identity: bytes | None, inode: int = 0, seen: int = 0) -> Appender:

@@ -30,7 +30,7 @@ from dfs.net.parts import CallId, FileStatus, Kind, NewChunk, PackedFile
 from dfs.rules.checksum import BLOCK_SIZE, crc32c
 from dfs.rules.formatting import shell_quote, size_text
 from dfs.rules.ids import ChunkHandle, ServerId, SessionId
-from dfs.runtime.clock import random_fraction, running_s
+from dfs.runtime.clock import Deadline, random_fraction, running_s
 from dfs.runtime.log import get_logger
 from dfs.system import presence
 
@@ -40,6 +40,7 @@ NO_CALL = CallId(SessionId(b""), 0, 0)  # placeholder until the commit is sent
 CHUNK_TRIES_MIN = 6  # minimum number of chains tried before failing early
 RESTART_S = 10.0  # keep retrying for this long when all chunk servers refuse, as during a restart
 KEPT_AFTER_S = 10.0  # a small chunk that takes this long could outlast its allocation, so it gets keepalives too
+GRANT_CHECK_S = 2.0  # timeout of the optional check after a failed write
 GIVEN_UP = "given_up"  # detail of a Conflict: the upload expired before its commit
 INLINE = "inline"  # detail of a LimitExceeded: the masters accept no more inline chunks
 CHECK_FIRST_SIZE = 1024 * 1024  # bytes; a larger upload first checks the path and the quota
@@ -98,10 +99,13 @@ class Upload(Caller):
         writer: ChunkWriter,
         reserve: ChunkReserve,
         parallel: int,
+        *,
+        uses_key: bool = False,
     ) -> None:
         super().__init__(masters, calls, timeout_s)
         self._writer = writer
         self._reserve = reserve
+        self._uses_key = uses_key
         self._parallel = min(2, parallel)  # concurrent chunks; each already involves several servers
 
     def for_write_back(self) -> Upload:
@@ -319,7 +323,9 @@ class Upload(Caller):
 
             def store_one(rest: PacedPart) -> NewChunk:
                 done = rest.offset - part.offset
-                return self.store_part(rest, path, allocator, lambda sent: reached(done + sent), cancellation)
+                return self.store_part(
+                    rest, path, allocator, lambda sent: reached(done + sent), cancellation, is_file=True
+                )
 
             is_limited = isinstance(opened, SourceFile) and part.length > m.STORE_SIZE_MAX
             with self._writer.link.stream(cancellation.check) if is_limited else nullcontext():
@@ -370,10 +376,12 @@ class Upload(Caller):
         cancellation: Cancellation,
         *,
         may_be_inline: bool = True,
+        is_file: bool = False,
     ) -> NewChunk:
         """Store one chunk, retrying with a new handle on other servers.
 
-        A chunk that is small enough for the masters to hold inline is returned with its data instead.
+        A chunk that is small enough for the masters to hold inline is returned with its data instead. `is_file` means
+        that `path` is the target, and not a description.
 
         Fail when the time without progress, summed over all attempts, exceeds the timeout plus the time allowed for
         fsync. That sum restarts when a server reports progress. It excludes the wait for the masters, which has its own
@@ -422,7 +430,17 @@ class Upload(Caller):
                     f"bytes {part.offset} to {part.offset + part.length} of {path!r} could not be stored on any chain "
                     f"of chunk servers ({summary}){advice}"
                 )
+            if is_file and self._uses_key:
+                self._check_grant(path)
             time.sleep(backoff_s(len(failures), random_fraction()))
+
+    def _check_grant(self, path: str) -> None:
+        """Raise if the grant for a path has ended, which interrupts writes. A key can still store chunks for others."""
+        try:
+            self._masters.call(m.Stat(path, without_totals=True), m.StatReply, Deadline.after(GRANT_CHECK_S))
+        except errors.DfsError as error:
+            if errors.OUTSIDE in error.details:
+                raise
 
     # --- checks before a large upload -----------------------------------------------------------------------
 

@@ -12,8 +12,9 @@ from dfs.cli.context import Cli
 from dfs.cli.group import cli
 from dfs.cli.operands import REMOTE
 from dfs.client import DfsClient
+from dfs.client.write.chunks import ChunkNotWritten, ChunkWriter
 from dfs.csi.node_key import RIGHTS, key_text
-from dfs.errors import AccessDenied, ConfigError
+from dfs.errors import AccessDenied, ConfigError, TokenExpired
 from dfs.fsspec import DfsFileSystem
 from dfs.net.key_file import KeyFile
 from tests.support.in_process.site import new_site
@@ -150,6 +151,23 @@ def test_a_watch_ends_with_its_grant_and_reports_no_removals(admin, ada):
             next(ended)
         client.put(b"", "/p/atlas/new")
         assert next(kept).path == "/p/atlas/new"
+
+
+@pytest.mark.parametrize("removed", ["/p/atlas", "/p/docs"])
+def test_an_upload_ends_early_only_with_its_own_grant(admin, ada, monkeypatch, removed):
+    write, attempts = ChunkWriter.write, []
+
+    def expiring(writer, *arguments):
+        attempts.append(arguments)
+        if len(attempts) == 1:
+            admin.client.keys.remove_grant("ada", removed)
+            raise ChunkNotWritten(TokenExpired("the key has lost rights"), ())
+        return write(writer, *arguments)
+
+    monkeypatch.setattr(ChunkWriter, "write", expiring)
+    (ada.folder / "big").write_bytes(b"x" * 200_000)
+    ada("put big /p/atlas", code=int(removed == "/p/atlas"))
+    assert (len(attempts) > 1) == admin.client.exists("/p/atlas/big") == (removed != "/p/atlas")
 
 
 def test_relative_paths_never_move_to_another_directory(admin, ada):
