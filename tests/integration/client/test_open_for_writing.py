@@ -183,7 +183,7 @@ def test_quota_error_is_raised_early_and_no_file_is_created(client: DfsClient) -
 
 @both_credentials
 def test_upload_failure_is_raised_in_the_writer(client: DfsClient, monkeypatch: pytest.MonkeyPatch) -> None:
-    def fail(*_: object) -> None:
+    def fail(*_: object, **__: object) -> None:
         raise ChainBroken("no server takes it")
 
     monkeypatch.setattr(Upload, "store_part", fail)
@@ -198,10 +198,10 @@ def stalled_upload(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
     is_waiting, store = threading.Event(), Upload.store_part
 
     def store_or_wait(
-        upload: Upload, part: Part, path: str, allocator: object, reached: object, ending: Cancellation
+        upload: Upload, part: Part, path: str, allocator: object, reached: object, ending: Cancellation, **options: bool
     ) -> object:
         if part.offset != CHUNK:
-            return store(upload, part, path, allocator, reached, ending)  # type: ignore[arg-type]
+            return store(upload, part, path, allocator, reached, ending, **options)  # type: ignore[arg-type]
         is_waiting.set()
         wait_until(lambda: ending.is_cancelled, 60, "the end of the transfer")
         raise CancelledTransfer
