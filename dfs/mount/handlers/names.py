@@ -276,6 +276,7 @@ class Names:
             return {}
         asked_s = time.monotonic()
         found = dict(self._client.xattrs(node.path))
+        self.require_same(node)
         if not found and self._freshness.is_latest(asked_s, node):
             node.no_xattrs_s = asked_s
         return found
@@ -334,7 +335,8 @@ class Names:
         `resolver` is the request of a path resolution, which may have reached `parent` through stale dentries.
         """
         check_length(name)
-        listing = None if is_fresh or name == paths.SNAPSHOTS else self._listing(parent, name)
+        is_listed = not (is_fresh or name == paths.SNAPSHOTS or parent.is_in_trash)
+        listing = self._listing(parent, name) if is_listed else None
         if listing is not None and listing.covers(name):
             if name not in listing.entries and self.caches_absence:
                 return None, listing.asked_s
@@ -343,7 +345,7 @@ class Names:
                 return status, listing.asked_s
         asked_s = time.monotonic()
         try:
-            return self._client.lookup(parent.entry_path(name)), asked_s
+            status = self._client.lookup(parent.entry_path(name))
         except errors.AccessDenied as error:
             if errors.OUTSIDE not in error.details:
                 raise
@@ -357,6 +359,13 @@ class Names:
             if isinstance(error, errors.Conflict):
                 raise
             return None, asked_s
+        self.require_same(parent)
+        return status, asked_s
+
+    def require_same(self, node: Node) -> None:
+        """Raise `Conflict` if a later deletion, whose permissions the kernel has not checked, has a node's name."""
+        if node.is_in_trash:
+            self.status(node)
 
     def _listing(self, directory: Node, name: str) -> Listing | None:
         """Return the cached listing for a lookup. Fetch one if the recent lookups suggest that more will follow."""
