@@ -184,9 +184,7 @@ class Filesystem:
         if handover.is_unmounted:
             sender.reject_queue_before(pods.last_start_ns())
         credentials = Credentials() if info.owners is None else Credentials(is_key=True, owner=info.owners.owner)
-        self._write_back.enable(
-            sender, self._nodes, handover.calls, credentials, self._grants.writable_root, memory_size
-        )
+        self._write_back.enable(sender, self._nodes, handover.calls, credentials, memory_size)
 
     def _wrapped(self, handlers: dict[type[k.Body], Handler]) -> dict[type[k.Body], Handler]:
         """Add the caller's UID, fencing, revealing, the lease of unlinked files and the reports of rejected changes."""

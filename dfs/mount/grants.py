@@ -70,10 +70,6 @@ class MountGrants:
             if not self.has(node, right):
                 raise AccessDenied(f"the access key lacks the {right.names[0]} right on {node.shown_path!r}")
 
-    def writable_root(self, directory: Node) -> str | None:
-        """Return the outermost directory at or above another in which the key has the write right."""
-        return self._grants.root_of(directory.cached_path() or ROOT, KeyRights.WRITE) if self.has_key else ROOT
-
     def refresh(self) -> None:
         """Fetch the key, if the mount has one."""
         asked_s = time.monotonic()

@@ -7,12 +7,13 @@ from typing import Final
 from msgspec.structs import replace
 
 from dfs.client.calls.locks import END_TIMEOUT_S, LockHolder
-from dfs.client.rpc.interceptors import Interceptor, Send
+from dfs.client.rpc.interceptors import Interceptor, Mutate, Send
 from dfs.client.rpc.masters import Caller, Calls, Masters
+from dfs.client.write.upload import NO_CALL
 from dfs.errors import Conflict, Fenced
 from dfs.mount.handover.calls import CallJournal
 from dfs.net import messages as m
-from dfs.net.parts import FileLock
+from dfs.net.parts import CallId, FileLock
 from dfs.runtime.clock import Deadline
 
 _UNFENCED: Final = (m.LockFile, m.UnlockFile, m.KeepLocks, m.AcquireDelegation, m.ReturnDelegation)
@@ -21,8 +22,23 @@ _UNFENCED: Final = (m.LockFile, m.UnlockFile, m.KeepLocks, m.AcquireDelegation, 
 class FencingToken(Interceptor):
     """Adds the token that `fence` returns, if any, to each mutation that can change a file."""
 
-    def __init__(self, fence: Callable[[], bytes]) -> None:
-        self._fence = fence
+    def __init__(self, fence: Callable[[], bytes], journal: CallJournal | None) -> None:
+        self._fence, self._journal = fence, journal
+
+    def wrap_change(self, change: Mutate) -> Mutate:
+        """Repeat a rejected mutation if its locks have a new token. The loss of any other lock ends the old one."""
+
+        def repeated[T: m.Message](build: Callable[[CallId], m.Mutation], reply: type[T], deadline: Deadline) -> T:
+            token = self._fence()
+            try:
+                return change(build, reply, deadline)
+            except Fenced:
+                is_replay = self._journal is not None and self._journal.has_recorded(build(NO_CALL))
+                if not is_replay and self._fence() in (b"", token):
+                    raise
+            return change(build, reply, deadline)
+
+        return repeated
 
     def wrap_send(self, send: Send) -> Send:
         def fenced(message: m.Message, deadline: Deadline) -> tuple[m.Message, bool]:

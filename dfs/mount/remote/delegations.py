@@ -24,6 +24,7 @@ from dataclasses import dataclass, field
 from typing import Final, Protocol
 
 from dfs import errors
+from dfs.client.calls.locks import PAUSE_MIN_S, RENEWAL_WAIT_S
 from dfs.mount.handover.state import DelegationNote, HandoverState
 from dfs.mount.remote.client import MountClient
 from dfs.mount.remote.fencing import (
@@ -40,6 +41,7 @@ from dfs.net import messages as m
 from dfs.net.lock_ranges import SNAPSHOT_INODES, Lock, LockKey, first_conflict, with_lock, without_range
 from dfs.net.parts import LOCK_END, FileLock
 from dfs.rules.ids import ID_SIZE, new_session_id
+from dfs.runtime.clock import Deadline
 from dfs.runtime.log import get_logger
 from dfs.system.waits import Event
 
@@ -446,6 +448,16 @@ class DelegatingHolder:
         self._holder.suspect(token[-ID_SIZE:])
         with self._lock:
             self._is_lost |= token == self._delegate
+        if current_change.get() is not None:
+            self._await_salvage()
+
+    def _await_salvage(self) -> None:
+        """Wait briefly until the locks that are not lost have a valid token. A commit must not take a `mutex`."""
+        deadline = Deadline.after(RENEWAL_WAIT_S)
+        while self._is_lost and not deadline.has_passed:
+            notes = (held.note for held in tuple(self._delegations.values()) if not held.is_revoked)
+            if not any(note.locks and not note.has_dirty_data for note in notes) or self._has_ended.wait(PAUSE_MIN_S):
+                return
 
     def _salvage(self) -> bool:
         """After a revocation, return the delegations that no other client has wanted. Return whether that is done."""

@@ -7,8 +7,7 @@
 
 `close` is deferred too, because a durable one would leave a Raft entry per file. Changes under a lock are not, because
 losing one lock would reject the later changes of all programs. A delegation covers a subtree, so that `rm -r` and
-`chmod -R` need no Raft entry per directory. All delegations are in one grant of the access key, so that its removal
-rejects no change in another.
+`chmod -R` need no Raft entry per directory.
 """
 
 import time
@@ -77,17 +76,10 @@ class Router(Interceptor):
         self._is_acquiring = False
 
     def enable(
-        self,
-        sender: Sender,
-        nodes: Nodes,
-        journal: CallJournal,
-        credentials: Credentials,
-        writable_root: Callable[[Node], str | None],
-        memory_size: int,
+        self, sender: Sender, nodes: Nodes, journal: CallJournal, credentials: Credentials, memory_size: int
     ) -> None:
-        """`writable_root` returns the grant that lets the access key write to a directory, if any."""
         self.sender, self._nodes, self._journal, self._credentials = sender, nodes, journal, credentials
-        self._writable_root, self._memory_size = writable_root, memory_size
+        self._memory_size = memory_size
         self._direct_ended = Condition(sender.lock)  # `sender.changed` would wake the sending thread too
         self.is_enabled, self.file_size_max = True, min(MOUNT_PACKED_SIZE_MAX, sender.batches.pack_size)
         sender.resume()
@@ -244,8 +236,6 @@ class Router(Interceptor):
         directory = node if node is None or node.kind is Kind.DIRECTORY else node.parent
         if directory is None or "/" in name or (delegate is not None and _way_to(delegate.view, directory) is not None):
             return
-        if (grant := self._writable_root(directory)) is None:
-            return
         with self.sender.lock:
             is_climbing = isinstance(message, m.RemoveDirectory) and self._displaces_subtree(message)  # as by `rm -r`
             if is_climbing and directory is not self._nodes.root:
@@ -255,8 +245,7 @@ class Router(Interceptor):
             self._is_acquiring = True
         try:
             with suppress(errors.DfsError), self._exclusively(deadline):  # the mutation itself gets any lasting error
-                roots = () if delegate is None else tuple(delegate.view.roots.values())
-                if len(roots) >= m.DELEGATED_DIRECTORIES_MAX or not all(paths.is_below(it, grant) for it in roots):
+                if delegate is not None and len(delegate.view.roots) >= m.DELEGATED_DIRECTORIES_MAX:
                     self.sender.give_back(deadline)
                 self.sender.acquire(directory.inode, deadline)
         finally:
