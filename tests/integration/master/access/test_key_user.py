@@ -4,20 +4,23 @@ import errno
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
+import tempfile
 import threading
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
 
-from dfs.client import DfsClient, DfsFile
+from dfs.client import DfsClient, DfsFile, NewAttributes
+from dfs.errors import FileLocked
 from dfs.mount.device import mounts
 from dfs.net.key_file import KeyFile
-from dfs.testing.cluster import ClusterUnderTest, wait_until
+from dfs.testing.cluster import WAIT_S, ClusterUnderTest, wait_until
 from tests.support.mount.fuse_mounts import GUARD_S, TIMEOUT_S, cut, require_permission, why_not_mountable
 
 pytestmark = [pytest.mark.guarantee("A key file is all that a user needs"), pytest.mark.full, pytest.mark.timeout(300)]
@@ -93,7 +96,7 @@ def test_command_line_and_sync_after_login(cluster: ClusterUnderTest, tmp_path: 
     assert "accepted by the cluster" in user.dfs("doctor")
 
     assert "'/teams/other'" in user.dfs("ls", "/teams/other", status=1)
-    assert "cluster secret" in user.dfs("key", "ls", status=1)
+    assert "cluster secret" in user.dfs("key", "revoke", "other", status=1)
     assert "cluster secret" in user.dfs("down", status=6)
     user.check_secret_is_private(cluster)
     user.dfs("logout")
@@ -247,3 +250,135 @@ def test_mount_with_an_append_key_adds_and_changes_nothing(cluster: ClusterUnder
     user.dfs("umount", str(home / "m"))
     user.dfs("--key-file", str(user.key_file), "sync", f"dfs:{user.root}", "back")
     user.shell("diff -r t back/t; cmp t/small back/p; test $(cat back/name) = one")
+
+
+LOCKER = """
+import fcntl, os, sys
+file = os.open(sys.argv[1], os.O_RDWR | os.O_CREAT)
+for _ in range(int(sys.argv[2])):  # this gets the mount a delegation
+    fcntl.flock(file, fcntl.LOCK_EX)
+    fcntl.flock(file, fcntl.LOCK_UN)
+fcntl.flock(file, fcntl.LOCK_EX)
+os.write(file, b"before ")
+print(flush=True)
+input()
+os.write(file, b"after")
+os.fsync(file)
+"""
+
+
+@pytest.mark.parametrize("turns", [0, 10], ids=["ordinary", "delegated"])
+def test_a_mount_keeps_the_locks_of_other_grants(cluster: ClusterUnderTest, home: Path, turns: int) -> None:
+    user, project = User(cluster, home, name := f"locker{turns}"), f"/teams/locked{turns}"
+    with cluster.client() as admin, ExitStack() as stack:
+        admin.keys.grant(name, project, ALL_RIGHTS)
+        user.dfs("--key-file", str(user.key_file), "mount", "--path", "/", "-o", f"log={home}/m.log", f"{home}/m")
+        kept, lost = (
+            stack.enter_context(
+                subprocess.Popen(
+                    [sys.executable, "-c", LOCKER, f"{home}/m{directory}/lock", str(turns)],
+                    stdin=subprocess.PIPE,
+                    stdout=subprocess.PIPE,
+                    stderr=subprocess.STDOUT,
+                    start_new_session=True,
+                )
+            )
+            for directory in (user.root, project)
+        )
+        assert [process.stdout.readline() for process in (kept, lost)] == [b"\n"] * 2
+        admin.keys.remove_grant(name, project)
+        with pytest.raises(FileLocked), admin.lock(f"{user.root}/lock", timeout_s=0):
+            pass
+        assert kept.communicate(b"\n", TIMEOUT_S)[0] == b""
+        with admin.lock(f"{project}/lock", timeout_s=WAIT_S):
+            assert b"Error" in lost.communicate(b"\n", TIMEOUT_S)[0]
+        assert admin.read_file(f"{user.root}/lock")[1] == b"before after"
+        user.shell(f"flock m{user.root}/lock touch m{user.root}/next")
+
+
+# Only root may open /dev/fuse on some machines. So root mounts for all users, and takes the IDs of one for its own.
+AS_LOCAL_USER = """
+import types
+from dfs.cli.main import main
+from dfs.mount import access_key
+access_key.os = types.SimpleNamespace(getuid=lambda: 1500, getgid=lambda: 1600, getgroups=lambda: [1600, 3002])
+main()
+"""
+
+
+@pytest.mark.skipif(os.getuid() != 0 or not shutil.which("rsync"), reason="runs rsync as another user")
+@pytest.mark.parametrize("close", ["sync", "async"])
+def test_one_mount_has_all_directories_of_a_person(cluster: ClusterUnderTest, home: Path, close: str) -> None:
+    user, top = User(cluster, home, name := f"ada-{close}", "--rights", ALL_RIGHTS, "--owner", "2001:100"), f"/{close}"
+    with cluster.client() as admin, tempfile.TemporaryDirectory() as public, ExitStack() as stack:
+
+        def run(script: str) -> subprocess.CompletedProcess[str]:
+            command = ["bash", "-euc", f"umask 007; H=m{user.root} P=m{top}; {script}"]
+            ids = {"user": 1500, "group": 1600, "extra_groups": [3002], "env": user.environ, "timeout": TIMEOUT_S}
+            return subprocess.run(command, cwd=public, capture_output=True, text=True, check=False, **ids)
+
+        def shell(script: str) -> str:
+            done = run(script)
+            assert (done.returncode, done.stderr) == (0, "")
+            return done.stdout
+
+        def groups(path: str) -> set[int]:
+            return {status.gid for _, status in admin.walk(path)}
+
+        admin.make_directory(top)
+        for project, gid in {"mapped": 3001, "member": 3002, "later": 3003, "hidden": 3004}.items():
+            admin.make_directory(f"{top}/{project}", attributes=NewAttributes(0o2770, 2002, gid))
+            admin.make_directory(f"{top}/{project}/d", attributes=NewAttributes(0o770, 2002, gid))  # not setgid
+            admin.put(b"data", f"{top}/{project}/d/file", attributes=NewAttributes(0o660, 2002, gid))
+        for project in "mapped", "member":
+            admin.keys.grant(name, f"{top}/{project}", ALL_RIGHTS)
+        os.chown(public, 1500, 1600)
+        options = f"allow_other,close={close},key_file={user.key_file},log={home}/m.log"
+        stack.callback(cut, Path(public))
+        user.run(sys.executable, "-P", "-c", AS_LOCAL_USER, "mount", "--path", "/", "-o", options, f"{public}/m")
+
+        assert shell("df m $P $H >/dev/null; ls m m/teams $P | xargs") == (
+            f"m: {close} teams m{top}: mapped member m/teams: {name}\n"
+        )
+        for missing in "m/.git", "$P/hidden", "$P/.snapshot":
+            assert os.strerror(errno.ENOENT) in run(f"stat {missing}").stderr
+        assert os.strerror(errno.EACCES) in run("mkdir $P/new").stderr
+        assert os.strerror(errno.EACCES) in user.shell(f"touch {public}/m/new", status=1)
+
+        shell("""
+            for p in mapped member; do
+                echo more >> $P/$p/d/file; rsync -a $P/$p/d $p; rsync -a $p/d/ $P/$p/back; rsync -a $P/$p/d/ $P/$p/copy
+                cp -a $P/$p/d $P/$p/cp; diff -r $P/$p/d $P/$p/back; test -z "$(rsync -ai $p/d/ $P/$p/back)"
+            done
+            rsync -a $P/member/d/ $H/member; mv $P/mapped/copy $H/moved; mv $H/member $P/mapped/d/; sync $H
+        """)
+        assert groups(f"{top}/member") == groups(f"{top}/mapped/d/member") == {3002}
+        assert groups(f"{top}/mapped/back") == groups(f"{top}/mapped/cp") == groups(f"{user.root}/moved") == {3001}
+
+        admin.keys.grant(name, f"{top}/later", "read,list")
+        wait_until(lambda: run("cat $P/later/d/file").stdout == "data", WAIT_S, "the new grant is usable")
+        assert os.strerror(errno.EACCES) in run("echo more >> $P/later/d/file").stderr
+        admin.keys.remove_grant(name, f"{top}/mapped")
+        wait_until(lambda: run("test -e $P/mapped").returncode, 20, "the grant disappears before its dentry expires")
+        assert shell("echo more >> $H/moved/file; ls $P") == "later\nmember\n"
+        user.dfs("umount", f"{public}/m")
+
+
+@pytest.mark.skipif(os.getuid() != 0, reason="acts as another user")
+def test_a_key_without_an_owner_writes_to_each_grant(cluster: ClusterUnderTest, home: Path) -> None:
+    user, data = User(cluster, home, "ownerless"), os.urandom(3_000_000)
+    options = f"allow_other,key_file={user.key_file},log={home}/m.log"
+    with cluster.client() as admin:
+        admin.keys.grant("ownerless", user.root, ALL_RIGHTS)  # only then does the key see ancestors
+        user.run(sys.executable, "-P", "-c", AS_LOCAL_USER, "mount", "--path", "/teams", "-o", options, f"{home}/m")
+        admin.make_directory("/teams/bob", attributes=NewAttributes(0o700, 2002, 2002))
+        admin.put(data, "/teams/bob/file", attributes=NewAttributes(0o600, 2002, 2002))
+        admin.keys.grant("ownerless", "/teams/bob", ALL_RIGHTS)
+        wait_until(lambda: (home / "m/bob").stat().st_uid == 1500, WAIT_S, "the mount has the new grant")
+        script = "echo 1 > ownerless/a; mv ownerless/a bob; echo 2 >> bob/file"
+        subprocess.run(["sh", "-ec", script], cwd=home / "m", user=1500, group=1600, check=True, timeout=TIMEOUT_S)
+        with (home / "m/bob/file").open("rb") as file:
+            start = file.read(1)
+            admin.keys.remove_grant("ownerless", user.root)  # this ends the key's chunk tokens
+            wait_until(lambda: not (home / "m/ownerless").exists(), WAIT_S, "the grant disappears")
+            assert start + file.read() == data + b"2\n"
