@@ -240,7 +240,7 @@ QUERIES = {
     "new directory": "mkdir",
     "presigned link": "s3-web upload-with-a-presigned-url",
     "print a file": "cat",
-    "read only key": "users give-read-only-access",
+    "read only key": "users add-her-to-projects",
     "rebalance": "space balance-the-servers",
     "recover deleted file": "recovery restore-deleted-files",
     "remove empty directories": "rmdir",
