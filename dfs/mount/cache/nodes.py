@@ -31,6 +31,7 @@ from dfs.mount.fuse.protocol import ROOT
 from dfs.mount.handover.state import HandoverState, NodeNote
 from dfs.mount.status import NO_REVISION, GrowingStatus, LastRecord, growing, is_growing, is_set_back
 from dfs.net.parts import FileStatus, Kind
+from dfs.net.stamps import VERSION_INFIX
 from dfs.runtime.clock import random_fraction
 
 LISTED_MAX: Final = 100_000  # entries in all cached listings, about 50 MiB
@@ -188,12 +189,14 @@ class Node:
 
     @property
     def is_in_trash(self) -> bool:
-        """Whether it is at or below the trash of a directory. The change feed omits that, so nothing is cached."""
-        return self.is_in_snapshot and paths.is_in_trash(self.path)
+        """Whether it is at or below `.snapshot/.snapshot`. The change feed omits that, so the daemon caches nothing."""
+        return self.is_in_snapshot and VERSION_INFIX in f"{self.path}/"
 
     def may_be_cached(self) -> bool:
         """Return whether the kernel may cache the attributes, and so needs invalidations."""
-        return not (self.is_uncached or self.is_in_trash or self.kernel_size.is_refreshing(time.monotonic()))
+        if self.is_in_trash:  # any deletion can take a name in a `trash`, and any write can make a file private
+            return self.kind is Kind.DIRECTORY and self.path.split("/")[-2] != paths.TRASH_NAMES[-1]
+        return not (self.is_uncached or self.kernel_size.is_refreshing(time.monotonic()))
 
     def names(self) -> list[tuple[Node, str]]:
         """Return the names under which the kernel may have cached this node, oldest first."""
@@ -290,6 +293,8 @@ class Nodes:
         for record, note in found:
             if (node := self._nodes[record.key]).is_in_snapshot and not note.path:
                 node.path = self._snapshot_path(node)
+            if node.is_in_trash:
+                self._watch(node, NEVER)
         for record, name in self._handover.absent():
             if (directory := self._nodes.get(record.key)) is None:
                 self._handover.records.drop([record.slot])
@@ -437,7 +442,9 @@ class Nodes:
 
     def _watch(self, node: Node, asked_s: float, *, is_new: bool = False) -> None:
         """Make the change feed report a node. Every new node needs this. The caller holds the lock."""
-        if (interest := self.freshness.interest) is not None:
+        if node.is_in_trash and node.kind is Kind.DIRECTORY:
+            node.watched_s = math.inf  # the kernel caches it as briefly as while the feed is down
+        elif (interest := self.freshness.interest) is not None:
             node.watched_s = interest.add(node.inode, asked_s, is_new=is_new)
 
     def _link(self, parent: Node, name: str, node: Node) -> None:
