@@ -10,11 +10,13 @@ from dfs.master.state.queries.listings import list_tree
 from dfs.master.state.tree import trash_view
 from dfs.net import messages as m
 from dfs.net.parts import NewAttributes
+from dfs.net.stamps import stamp_of
 from dfs.rules import acl
 from dfs.rules.feature_level import LEVEL_PREVIOUS
 from tests.support.in_process.keys import World
 
 T = "/.snapshot/.snapshot/trash"
+READ, LIST = m.KeyRights.READ, m.KeyRights.LIST
 ACL = bytes.fromhex("02000000 01000700ffffffff 02000500d2040000 04000500ffffffff 10000500ffffffff 20000000ffffffff")
 
 
@@ -173,6 +175,23 @@ def test_a_file_that_changes_through_another_link_is_shown_only_to_its_owner(adm
     change(admin, "/other", mode=0o664)
     assert stat.S_IMODE(admin.do(m.Stat, f"/p{T}/d/f").mode) == 0o600
     assert [stat.S_IMODE(it.mode) for it in admin.do(m.ListDirectory, f"/p{T}/d", "", 10).entries] == [0o600]
+
+
+def test_a_deleted_old_version_is_not_shown(world, admin):
+    admin.do(m.MakeDirectory, "/d"), admin.do(m.SetVersioning, "/d", m.VersioningState.ENABLED)
+    old = stamp_of(admin.put("/d/f"))
+    admin.put("/d/f", overwrite=True)
+    admin.do(m.DeleteVersions, (m.DeletedVersion("/d/f", version_id=old.version_id),), 1)
+    assert len(world.state.parts.trash) == 1
+    assert names(admin, "/d" + T) == []
+
+
+@pytest.mark.parametrize(("rights", "code"), [(READ | LIST, "ok"), (READ, "access_denied"), (LIST, "access_denied")])
+def test_a_key_needs_the_read_and_list_rights(world, admin, rights, code):
+    delete_new(admin, "/p/d/f"), admin.symlink(f"/p/d{T}/f", "/p/d/link")
+    key = world.key("k", "/p/d", rights)
+    assert [key.code(m.Locate, path, takes_inline=True) for path in (f"/p/d{T}/f", "/p/d/link")] == [code, code]
+    assert key.code(m.ListDirectory, "/p" + T, "", 10) == "access_denied"
 
 
 # --- commands
