@@ -20,13 +20,11 @@ from dfs.client.namespace import core_of
 from dfs.errors import InvalidName, LinkLoop, NoAttribute, NotADirectory, NotFound
 from dfs.health.checks.buckets import may_configure as may_configure  # noqa: PLC0414 - exported
 from dfs.http.messages import require_thread
-from dfs.net.messages import KeyRights
 from dfs.net.parts import BUCKET_XATTRS, FileStatus, Kind, NewAttributes
 
 SettingKind = Literal["policy", "cors", "lifecycle", "tagging"]
 # "suspended" has no content and no effect. It records that versioning was suspended without being enabled.
 StoredKind = Literal[SettingKind, "suspended"]
-OWNER_RIGHTS: Final = KeyRights.READ | KeyRights.LIST | KeyRights.WRITE
 CACHE_AGE_MAX_S: Final = 1.0
 CACHED_MAX: Final = 1024  # buckets per worker
 _KINDS: Final[Mapping[str, StoredKind]] = {BUCKET_XATTRS + kind: kind for kind in get_args(StoredKind)}

@@ -28,12 +28,13 @@ from dfs.admin.site_settings.document import (
 )
 from dfs.admin.site_settings.versioning import consequences, versioning_text, weakens_lock
 from dfs.client.api.keys import parse_rights
+from dfs.health.checks.buckets import OWNER_RIGHTS
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus
 from dfs.rules.erasure import Code
 from dfs.rules.formatting import count_text, shell_quote, size_text, utc_time
 from dfs.rules.protection import UNKNOWN_LAYOUT, Layout, why_unplaceable
-from dfs.s3.bucket_settings import OWNER_RIGHTS, Setting
+from dfs.s3.bucket_settings import Setting
 from dfs.s3.key_binding import REVOKED_SUFFIX
 from dfs.s3.protocol import lifecycle
 from dfs.s3.protocol.bucket_policy import parse_policy

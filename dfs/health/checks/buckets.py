@@ -9,6 +9,7 @@ from dfs.health.observation import BucketSetting, Observation
 from dfs.net.messages import KeyRecord, KeyRights
 from dfs.rules.formatting import NAMES_MAX, count_text, names_text
 
+OWNER_RIGHTS: Final = KeyRights.READ | KeyRights.LIST | KeyRights.WRITE
 _EFFECTS: Final = {  # the name of a setting, and the consequence if it has no effect
     "policy": ("bucket policy", "anonymous requests to the bucket are denied"),
     "lifecycle": ("lifecycle configuration", "objects in the bucket do not expire"),
@@ -48,4 +49,4 @@ def why_inactive(setting: BucketSetting) -> str:
 
 def may_configure(key: KeyRecord, bucket: str) -> bool:
     """Whether a key has the rights on a bucket's directory without which its settings have no effect."""
-    return KeyRights.READ | KeyRights.LIST | KeyRights.WRITE in KeyRights(key.grants.rights_at(bucket))
+    return OWNER_RIGHTS in KeyRights(key.grants.rights_at(bucket))

@@ -116,8 +116,8 @@ class HeartbeatReply(Message, frozen=True, array_like=True):
     link_checks: tuple[str, ...] = ()  # the addresses of chunk servers to which to send test transfers
     is_new: bool = False  # the cluster has neither stored a file nor chosen its feature level, so `level` says nothing
     link_urgencies: tuple[tuple[str, LinkUrgency], ...] = ()  # of `link_checks`, by address
-    reduced: tuple[tuple[bytes, int], ...] = ()  # keys that recently lost rights: ID, lowest valid token generation
     link_speed: int = 0  # the usual speed of a link in bytes per second, if it is known
+    reduced: tuple[tuple[bytes, int], ...] = ()  # keys that recently lost rights: ID, lowest valid token generation
 
 
 @message(0x0304)
