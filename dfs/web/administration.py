@@ -43,11 +43,15 @@ class _NewKey(msgspec.Struct, forbid_unknown_fields=True):
     expires: str = ""
 
 
+class _Grant(msgspec.Struct, forbid_unknown_fields=True):
+    rights: list[str]
+
+
 def list_keys(call: Call) -> Json:
-    """Return the keys whose name or directory contains `search`; revoked ones only with `all`."""
+    """Return the keys whose name, or one of whose directories, contains `search`; revoked ones only with `all`."""
     search, now_ms = call.query.get("search", "").casefold(), call.client.keys.now_ms()
     keys = (key for key in call.client.keys.list() if "all" in call.query or key.state is not KeyState.REVOKED)
-    found = (key for key in keys if search in key.name.casefold() or search in key.root.casefold())
+    found = (key for key in keys if any(search in it.casefold() for it in (key.name, *(it.path for it in key.grants))))
     return _page(call, found, lambda key: key_json(key, now_ms))
 
 
@@ -71,6 +75,22 @@ def _with_secret(call: Call, key: KeyRecord) -> Json:
 def revoke_key(call: Call) -> Json:
     """With `id`, revoke only the key that the page showed, and not a newer one of the same name."""
     return key_json(call.client.keys.revoke(call.query.get("name", ""), key_id=call.key_id))
+
+
+def set_grant(call: Call) -> Json:
+    """Add a grant, or change the rights of the one for `path`, which keeps its groups."""
+    return key_json(call.client.keys.grant(_key_name(call), call.path, call.body(_Grant).rights))
+
+
+def remove_grant(call: Call) -> Json:
+    return key_json(call.client.keys.remove_grant(_key_name(call), call.path))
+
+
+def _key_name(call: Call) -> str:
+    """Return the name of the key `id`, unless it is revoked: a newer key may have that name."""
+    if (key := call.client.keys.get(call.key_id)).state is KeyState.REVOKED:
+        raise WebError(409, "conflict", f"the access key {key.name!r} has been revoked")
+    return key.name
 
 
 # --- snapshots and their schedules
@@ -161,6 +181,8 @@ ROUTES: Final[Routes] = {
     ("POST", "/api/keys/create"): for_operator(create_key),
     ("POST", "/api/keys/rotate"): for_operator(rotate_key),
     ("POST", "/api/keys/revoke"): for_operator(revoke_key),
+    ("POST", "/api/keys/grants/set"): for_operator(set_grant),
+    ("POST", "/api/keys/grants/remove"): for_operator(remove_grant),
     ("GET", "/api/snapshots"): for_operator(list_snapshots),
     ("POST", "/api/snapshots/create"): for_operator(create_snapshot),
     ("POST", "/api/snapshots/remove"): for_operator(remove_snapshot),

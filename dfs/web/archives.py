@@ -21,7 +21,7 @@ from dfs.client.batch_reads import ManyReader
 from dfs.client.calls.attributes import normalized_status
 from dfs.client.namespace import core_of
 from dfs.documents import Json
-from dfs.errors import Conflict, DfsError, LimitExceeded, NotADirectory
+from dfs.errors import AccessDenied, Conflict, DfsError, LimitExceeded, NotADirectory
 from dfs.http.messages import Request, Response
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind
@@ -38,6 +38,7 @@ BATCH_SIZE: Final = 4 * 1024 * 1024  # bytes of small files that are read togeth
 SPOOL_MEMORY_SIZE: Final = 4 * 1024 * 1024  # bytes of a central directory or listing; more goes to a temporary file
 SELECTION_MAX: Final = 10_000  # names, which the session keeps in memory
 SELECTION_SIZE_MAX: Final = 4 * 1024 * 1024  # bytes of these names as JSON
+_RIGHTS: Final = m.KeyRights.READ | m.KeyRights.LIST
 
 
 def select(call: Call) -> Json:
@@ -50,7 +51,8 @@ def select(call: Call) -> Json:
         raise bad_request(f"a selection must have 1 to {SELECTION_MAX:,} entries")
     for name in names:
         paths.check_name(name)
-    check_readable(call.client, call.path)  # the page can show this error, but not one of the download
+    root = resolved_status(call.client, call.path)
+    check_readable(call.client, root)  # the page can show this error, but not one of the download
     call.session.selection = (selection_id := secrets.token_hex(8)), names
     return {"selection": selection_id}
 
@@ -76,9 +78,16 @@ def identity_of(client: DfsClient, status: FileStatus) -> tuple[str, int, int]:
     return status.path, status.inode, next(times_ms, 0)
 
 
-def check_readable(client: DfsClient, directory: str) -> None:
-    """Raise `AccessDenied` unless the client has the rights `read` and `list`, which an archive needs."""
-    next(client.list(directory, limit=1, with_xattrs=True), None)
+def check_readable(client: DfsClient, root: FileStatus) -> None:
+    """Raise unless a resolved status is that of a directory on which the client now has `read` and `list`.
+
+    The masters also list an ancestor of a grant, but its archive would silently have only the grants below it.
+    """
+    if root.kind is not Kind.DIRECTORY:
+        raise NotADirectory(f"{paths.shown(root.path)} is not a directory").about(root.path)
+    if client.grants().root_of(root.path, _RIGHTS) is None:
+        message = f"an archive needs the rights read and list on the whole directory {paths.shown(root.path)}"
+        raise AccessDenied(message).about(root.path)
 
 
 def send_archive(request: Request, session: Session, root: FileStatus, selected: Sequence[str] = ()) -> Response:
@@ -86,9 +95,7 @@ def send_archive(request: Request, session: Session, root: FileStatus, selected:
 
     `selected` limits the archive to these sorted names in `root`. It fails unless they all exist until its end.
     """
-    if root.kind is not Kind.DIRECTORY:
-        raise NotADirectory(f"{paths.shown(root.path)} is not a directory").about(root.path)
-    check_readable(session.client, root.path)
+    check_readable(session.client, root)
     name = archive_name(root.path) or session.client.access.cluster
     name += "-selection" if selected else ""
     pieces = _nothing() if request.method == "HEAD" else _Archive(session, root, name, selected).pieces()
@@ -167,8 +174,9 @@ class _Archive:
                     raise _changed(entry.path)
 
     def _check_root(self) -> None:
-        """Raise if the directory is gone, where `walk` ends silently, or has become a link, which `walk` follows."""
+        """Raise if the directory is gone, or has become a link or an ancestor of a grant. `walk` reports none."""
         self._session.check_secret()
+        check_readable(self._client, self._root)
         if identity_of(self._client, resolved_status(self._client, self._root.path)) != self._identity:
             raise _changed(self._root.path)
 

@@ -81,12 +81,17 @@ class Buckets:
                     marks[entry.path] = _mark([*around, self._effects(path, entry)], path, entry)
                 if not names:
                     break
-        key, is_owned = call.session.key, False
+        key, is_owned = call.session.current_key(), False
         if paths.parent(status.path) in roots and (key is None or may_configure(key, status.path)):
             is_owned = _is_bucket(bucket_status(self._node, status.path), roots)
+
+        def is_granted(path: str) -> bool:
+            """The mark of an ancestor of a grant would tell of files that the key cannot see."""
+            return key is None or bool(key.grants.rights_at(path))
+
         return {
-            "self": _mark(around, status.path, status),
-            "entries": {name: mark for name, mark in marks.items() if mark},
+            "self": _mark(around, status.path, status) if is_granted(status.path) else None,
+            "entries": {name: it for name, it in marks.items() if it and is_granted(paths.join(status.path, name))},
             "is_configurable": is_owned,
         }
 
@@ -130,11 +135,14 @@ class Buckets:
     # --- settings
 
     def _bucket(self, call: Call) -> FileStatus:
-        path, key = call.client.stat(call.path).path, call.session.key
-        if key is not None and not may_configure(key, path):
+        path, key = call.client.stat(call.path).path, call.session.current_key()
+        status = bucket_status(
+            self._node, path
+        )  # a symbolic link on the way can lead to where the key has other rights
+        if key is not None and not may_configure(key, status.path):
             message = "the settings of a bucket need the rights read, list and write on the whole bucket"
             raise WebError(403, "access_denied", message)
-        if not _is_bucket(status := bucket_status(self._node, path), gateway_roots(self._node)):
+        if not _is_bucket(status, gateway_roots(self._node)):
             raise bad_request(f"{paths.shown(path)} is not a bucket, which is a directory in the root of a gateway")
         return status
 

@@ -15,6 +15,7 @@ from dfs.documents import Json
 from dfs.errors import AuthenticationFailed, DfsError
 from dfs.http.auditing import DenialReporter, on_behalf_of
 from dfs.http.messages import BodyIncomplete, Continuation, Request, Response, ShareFull
+from dfs.net.grants import KeyGrant
 from dfs.net.health_checks import LIVE_PATH
 from dfs.net.messages import DeniedRequest, KeyRights
 from dfs.runtime.log import get_logger
@@ -200,15 +201,17 @@ class Dashboard:
         return _with_cookie(call.request, {}, "", 0)
 
     def _describe_session(self, call: Call) -> Json:
-        """The page polls this, so that the masters' refusal of a revoked key also ends an idle session."""
-        key = None if call.session.key is None else call.client.keys.own()
+        """The page polls this, so that an idle session also follows changes of grants, and ends with its key."""
+        key = call.session.current_key()
+        grants = [KeyGrant(paths.ROOT, ~KeyRights.GOVERN)] if key is None else key.grants
         return {
             "cluster": self._node.access.cluster,
             "version": __version__,
             "name": call.session.name,
             "is_operator": key is None,
             "root": paths.ROOT if key is None else key.root,
-            "rights": (~KeyRights.GOVERN if key is None else KeyRights(key.rights)).names,
+            "shows_ancestors": key is not None and bool(key.granted),
+            "grants": [{"path": it.path, "rights": KeyRights(it.rights).names} for it in grants],
         }
 
 

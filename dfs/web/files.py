@@ -11,7 +11,7 @@ from dfs import paths
 from dfs.client import DfsClient
 from dfs.client.namespace import core_of
 from dfs.documents import Json, fields, file_json, trash_entry_json, versioning_json
-from dfs.errors import AlreadyExists, NotFound
+from dfs.errors import AccessDenied, AlreadyExists, NotFound
 from dfs.http.messages import Response
 from dfs.http.pieces import PIECE_SIZE
 from dfs.net.messages import VERSIONED_PAGE_MAX, CheckPut, Done
@@ -67,10 +67,10 @@ def _versioning(client: DfsClient, status: FileStatus) -> Json:
     is_live = paths.split_snapshot(status.path) is None
     root = client.versioning.effective(status.path) if is_live else None
     below = client.versioning.list(status.path) if is_live and root is None and status.directory_count else ()
-    return {
-        "versioning": root and versioning_json(root),
-        "versioned": [versioning_json(it) for it in itertools.islice(below, VERSIONED_PAGE_MAX)],
-    }
+    versioned: list[Json] = []
+    with suppress(AccessDenied):  # a grant without the right `list` is still listed if it leads to another grant
+        versioned += map(versioning_json, itertools.islice(below, VERSIONED_PAGE_MAX))
+    return {"versioning": root and versioning_json(root), "versioned": versioned}
 
 
 def make_directory(call: Call) -> Json:

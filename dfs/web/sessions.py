@@ -40,7 +40,7 @@ _KEY_ID: Final = re.compile(r"[0-9A-Fa-f]{32}")
 
 @dataclass(eq=False)
 class Session:
-    """A logged-in browser. `key` is None for the operator."""
+    """A logged-in browser. `key` is None for the operator. Its grants are those of the login; see `current_key`."""
 
     client: DfsClient
     key: KeyRecord | None
@@ -60,6 +60,10 @@ class Session:
     @property
     def key_id(self) -> bytes:
         return b"" if self.key is None else self.key.key_id
+
+    def current_key(self) -> KeyRecord | None:
+        """Ask the masters for the key, whose grants change without a new login."""
+        return None if self.key is None else self.client.keys.own()
 
     def check_secret(self) -> None:
         """Raise `WebError` if the session's secret was dropped. Transfers call this for each piece."""

@@ -1,9 +1,9 @@
 """Share links: signed URLs that let anyone download one file or directory until they expire.
 
 Like an S3 presigned URL, a link is stored nowhere and acts as the access key that created it, so the masters enforce
-the key's rights. Like a login link, it is signed with a key that is derived from the cluster secret, so every dashboard
-can verify it. It also names the inode and the snapshot, so it never leads to another file that takes the path. A link
-of a login with chosen credentials has a digest of them, and ends when the dashboard no longer has them.
+its current grants. Like a login link, it is signed with a key that is derived from the cluster secret, so every
+dashboard can verify it. It also names the inode and the snapshot, so it never leads to another file that takes the
+path. A link of a login with chosen credentials has a digest of them, and ends when the dashboard no longer has them.
 
 A table of links would allow revoking each, at the cost of replicated state that must be expired and limited. Links are
 not presigned URLs, because a dashboard may run without a gateway, the operator has no key, and a directory is not an
@@ -150,7 +150,7 @@ class ShareLinks:
         if split_version(status.path):
             raise bad_request("a file version cannot be shared; restore a copy of it, and share that")
         if status.kind is Kind.DIRECTORY:
-            archives.check_readable(call.client, status.path)
+            archives.check_readable(call.client, status)
         else:
             call.client.open(status.path).close()
         expires_s = math.ceil(self._clock.wall_ms() / 1000) + lifetime_s
@@ -195,9 +195,9 @@ class ShareLinks:
                 file.close()
                 raise
             return send_file(request, session, file, paths.basename(link.path))
-        except errors.AuthenticationFailed:
+        except errors.AuthenticationFailed, errors.AccessDenied:
             raise _revoked(link) from None
-        except errors.NotFound, errors.NotADirectory, errors.IsADirectory, errors.LinkLoop, errors.AccessDenied:
+        except errors.NotFound, errors.NotADirectory, errors.IsADirectory, errors.LinkLoop:
             raise WebError(404, "not_found", f"It was moved, deleted or replaced. {_ASK_AGAIN}") from None
         except errors.Conflict:
             raise WebError(409, "conflict", "Reload this page to download its new content.") from None
@@ -230,7 +230,7 @@ def _invalid() -> WebError:
 
 
 def _revoked(link: Link) -> WebError:
-    message = f"The access key that created it is no longer valid. {_ASK_AGAIN}"
+    message = f"The access key that created it is no longer valid, or has lost its access. {_ASK_AGAIN}"
     return WebError(403, "link_revoked", message).of_key(link.key_id)
 
 

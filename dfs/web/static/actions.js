@@ -1,4 +1,4 @@
-// The actions of the file browser and their dialogs. The masters enforce rights; the page only explains them in advance.
+// The actions of the file browser and their dialogs.
 
 import { downloadUrl, get, post } from "./api.js";
 import { detailsDialog } from "./buckets.js";
@@ -9,6 +9,7 @@ import { deletionNote, keepsVersions } from "./keeping.js";
 import { fileSequence } from "./listing.js";
 import { join, leafOf, parentOf, snapshotsOf, splitSnapshot, withSuffix } from "./paths.js";
 import { previewDialog } from "./preview.js";
+import { isGranted, may, refusal } from "./rights.js";
 import { archiveUrl, downloadSelection, shareDialog } from "./sharing.js";
 import { link, prose } from "./widgets.js";
 
@@ -16,16 +17,10 @@ const LISTED_MAX = 8; // names in a confirmation
 const OUTAGES = ["offline", "login_required", "no_quorum", "deadline_exceeded", "outcome_unknown", "connection_failed"];
 let shownIn = null; // the state that has the notice of `report`
 
-export const may = ({ session }, right) => session.rights.includes(right);
 export const pathLink = (path, label = path) => h("a", { href: link("files", { path }) }, name(label));
 export const quoted = (text) => `“${name(text)}”`;
 const isVersioned = ({ data }, { path }) => Boolean(data?.versioning ?? data?.history ?? data?.versioned?.some((root) => root.path === path));
 const subject = (entries) => (entries.length === 1 ? quoted(entries[0].name) : count(entries.length, "item"));
-
-export function refusal(state, ...rights) {
-  const missing = rights.find((right) => !may(state, right));
-  return missing && `Your key lacks the ${quoted(missing)} right`;
-}
 
 /** Show the outcome of a change above the view, and load the view again. */
 export function report(state, successes, failures = []) {
@@ -115,7 +110,8 @@ function rename(state, entry) {
 function move(state, entries) {
   const here = parentOf(entries[0].path);
   const below = state.data.entries.filter((one) => one.type === "directory" && !entries.some(({ path }) => path === one.path));
-  const nearby = [...(here === state.session.root ? [] : [parentOf(here)]), ...below.map((one) => one.path)];
+  const known = new Set([parentOf(here), ...[...below, ...state.session.grants].map((one) => one.path)]);
+  const nearby = [...known].filter((path) => path !== here && may(state, "write", path));
   return formDialog({
     title: `Move ${subject(entries)}`,
     message: summary(entries),
@@ -160,7 +156,7 @@ async function restoreCopy(state, entry) {
   const { snapshot, live } = splitSnapshot(entry.path);
   const isTaken = await get("stat", { path: live }).then(() => true, () => false);
   const suffixed = entry.type === "directory" ? `${live} (${snapshot})` : withSuffix(live, snapshot);
-  const value = live === state.session.root ? join(live, snapshot) : isTaken ? suffixed : live; // a key cannot write beside its root
+  const value = live === "/" || !may(state, "append", parentOf(live)) ? join(live, snapshot) : isTaken ? suffixed : live;
   await formDialog({
     title: `Restore a copy of ${quoted(live)}`,
     fields: [{ name: "target", label: "New path", value, required: true, hint: `The copy comes from the snapshot ${quoted(snapshot)}. Nothing is replaced.` }],
@@ -179,18 +175,19 @@ const download = (state, entries) => downloadSelection(parentOf(entries[0].path)
 
 /** Return the actions that apply to several entries, in the form that `openMenu` takes. */
 export const selectionActions = (state, entries) => [
-  { label: "Download archive", run: () => download(state, entries), refusal: refusal(state, "read") },
+  { label: "Download archive", run: () => download(state, entries), refusal: refusal(state, parentOf(entries[0].path), "read", "list") },
   ...(splitSnapshot(entries[0].path) ? [] : changingActions(state, entries)),
 ];
 
+const changeRefusal = (state, { path }) => refusal(state, parentOf(path), "write");
 const changingActions = (state, entries) => [
-  { label: "Move…", run: () => move(state, entries), refusal: refusal(state, "write") },
-  { label: "Delete…", run: () => remove(state, entries), refusal: refusal(state, "write"), isDanger: true },
+  { label: "Move…", run: () => move(state, entries), refusal: changeRefusal(state, entries[0]) },
+  { label: "Delete…", run: () => remove(state, entries), refusal: changeRefusal(state, entries[0]), isDanger: true },
 ];
 
 export const restoreActions = (state, entry) => [
   { label: "Restore…", run: () => restore(state, entry), refusal: !state.session.is_operator && "Only the operator can restore in place" },
-  { label: "Restore a copy…", run: () => restoreCopy(state, entry), refusal: refusal(state, "read", "append") },
+  { label: "Restore a copy…", run: () => restoreCopy(state, entry), refusal: refusal(state, entry.path, "read", "append") },
 ];
 
 export function readingActions(state, entry) {
@@ -201,14 +198,15 @@ export function readingActions(state, entry) {
     type === "file" && { label: "Download", href: downloadUrl(path) },
     type === "directory" && { label: "Download archive", href: archiveUrl(path) },
     (type === "file" || type === "directory") && { label: "Share…", run: () => shareDialog(state, entry) },
-  ].filter(Boolean).map((action) => ({ ...action, refusal: refusal(state, "read") }));
+  ].filter(Boolean).map((action) => ({ ...action, refusal: refusal(state, path, "read", type === "directory" ? "list" : "read") }));
 }
 
 export function entryActions(state, entry) {
   const saved = splitSnapshot(entry.path);
+  const changing = [{ label: "Rename…", run: () => rename(state, entry), refusal: changeRefusal(state, entry) }, ...changingActions(state, [entry])];
   return [
     ...readingActions(state, entry),
-    entry.type !== "link" && { label: isVersioned(state, entry) ? "Versions" : "Versions in snapshots", href: link("files", { path: snapshotsOf(saved?.live ?? entry.path) }) },
-    ...(saved ? restoreActions(state, entry) : [{ label: "Rename…", run: () => rename(state, entry), refusal: refusal(state, "write") }, ...changingActions(state, [entry])]),
+    entry.type !== "link" && may(state, "list", entry.path) && { label: isVersioned(state, entry) ? "Versions" : "Versions in snapshots", href: link("files", { path: snapshotsOf(saved?.live ?? entry.path) }) },
+    ...(saved ? restoreActions(state, entry) : isGranted(state, parentOf(entry.path)) ? changing : []),
   ];
 }

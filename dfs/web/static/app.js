@@ -16,7 +16,8 @@ const CLUSTER_VIEWS = { overview: cluster.overview, servers: cluster.nodes, dura
 const OPERATOR_VIEWS = { ...CLUSTER_VIEWS, ...USER_VIEWS, snapshots, quotas, keys };
 const STALE_S = 15; // a sample of this age is no longer presented as current
 const state = { session: null, cluster: null, view: null, query: {}, data: null, errors: {}, notice: null, loginError: "" };
-const views = () => (state.session.is_operator ? OPERATOR_VIEWS : state.session.rights.includes("list") ? USER_VIEWS : { files });
+const views = () => (state.session.is_operator ? OPERATOR_VIEWS : state.session.grants.some(({ rights }) => rights.includes("list")) ? USER_VIEWS : { files });
+const accessOf = (session) => JSON.stringify(session?.grants); // when it changes, the loaded data is out of date
 const pending = {}; // by key of `state`, the newest request in progress
 
 /** Fetch `state[key]`. The result of a request that a newer one has superseded is ignored. */
@@ -26,8 +27,9 @@ async function load(key, fetcher) {
   if (pending[key] !== mine) return;
   delete pending[key];
   if (error?.code === "login_required") return endSession(error.message);
+  const access = accessOf(state.session);
   [state[key], state.errors[key]] = [value, error];
-  if (state.session && !Object.values(views()).includes(state.view)) route();
+  if (state.session && (accessOf(state.session) !== access || !Object.values(views()).includes(state.view))) route();
   redraw();
 }
 

@@ -1,6 +1,6 @@
 // The file browser, versions and the trash. The directory, order, filter and page are in the URL, so Back and bookmarks work.
 
-import { createDirectory, entryActions, may, pathLink, preview, quoted, readingActions, report, restoreActions } from "./actions.js";
+import { createDirectory, entryActions, pathLink, preview, quoted, readingActions, report, restoreActions } from "./actions.js";
 import { get, post } from "./api.js";
 import { markBadges, markNotice, settingsDialog } from "./buckets.js";
 import { h, redraw } from "./dom.js";
@@ -8,13 +8,13 @@ import { count, duration, exactTime, name, size, time } from "./format.js";
 import { listedTotals, loadHistory, restoreToTime, restoreVersion, versionActions, versionBadges, versionedBadge, versioningNotice } from "./history.js";
 import { loadEntries } from "./listing.js";
 import { openMenu } from "./menu.js";
-import { leafOf, parentOf, snapshotsOf, splitSnapshot } from "./paths.js";
+import { isBelow, leafOf, parentOf, snapshotsOf, splitSnapshot } from "./paths.js";
+import { directoryOf, isGranted, may, mayBrowse } from "./rights.js";
 import { entryCheckbox, isSelected, pageCheckbox, refreshSelection, selectionBar } from "./selection.js";
 import * as uploads from "./uploads.js";
 import { actionButton, button, empty, icon, link, prose, table, wrapped } from "./widgets.js";
 
 const POLLED_SCAN_MAX = 1000; // entries; a larger tree is polled only while it is unfiltered and sorted by ascending name
-const directoryOf = ({ session, query }) => query.path ?? session.root;
 const orderOf = ({ query }) => ({ sort: query.sort ?? "name", order: query.order ?? "asc" });
 const isByName = ({ sort, order }) => sort === "name" && order === "asc";
 const isVersionList = (path) => splitSnapshot(path) !== null && !splitSnapshot(path).snapshot;
@@ -37,15 +37,23 @@ function pager(data, first, next) {
     step("Next", data.has_more && next(data.entries.at(-1)), (event) => void previous.set(event.currentTarget.hash, here)));
 }
 
-function crumbs(root, path, versions = "Snapshots") {
-  const trail = [path];
+function crumbs(session, path, versions = "Snapshots") {
+  const [trail, root] = [[path], session.shows_ancestors ? "/" : session.root];
   while (trail[0].length > root.length) trail.unshift(parentOf(trail[0]));
   const label = (part, index) => (index ? leafOf(part).replace(/^\.snapshot$/, versions) : part === "/" ? "All files" : part);
   return h("nav.crumbs", { "aria-label": "Path" }, trail.map((part, index) => pathLink(part, label(part, index))));
 }
 
+/** Render a link to each grant. The hidden element keeps the positions of the following ones. */
+function grantLinks({ grants }, path) {
+  const current = grants.filter((grant) => isBelow(path, grant.path)).sort((one, other) => one.path.length - other.path.length).at(-1);
+  return h("nav", { id: "grants", hidden: grants.length < 2, "aria-label": "Your directories" }, grants.length > 1 && grants.map((grant) =>
+    h("a.button", { href: link("files", { path: grant.path }), title: grant.rights.join(", "), "aria-current": grant === current && "true" }, name(grant.path))));
+}
+
 /** The ID keeps a focused button from being reused for another entry. */
 function menuButton(state, entry, label = entry.name, actions = entryActions) {
+  if (!isGranted(state, entry.path)) return null; // an ancestor of a grant can only be opened
   const dots = h("svg.icon", { viewBox: "0 0 24 24", "aria-hidden": "true" }, h("path", { d: "M5 12h0M12 12h0M19 12h0" }));
   return button(dots, (event) => openMenu(event.currentTarget, actions(state, entry)),
     { id: `actions ${entry.path}`, class: "more", "aria-label": `Actions for ${name(label)}`, "aria-haspopup": "menu" });
@@ -53,7 +61,7 @@ function menuButton(state, entry, label = entry.name, actions = entryActions) {
 
 function entryLink(state, entry, label = entry.name) {
   const content = [icon(entry.type), h("span", name(label))];
-  if (entry.type === "file" && may(state, "read")) return button(content, () => preview(state, entry), { class: "entry", "aria-haspopup": "dialog" });
+  if (entry.type === "file" && may(state, "read", entry.path)) return button(content, () => preview(state, entry), { class: "entry", "aria-haspopup": "dialog" });
   if (entry.type !== "directory" && entry.type !== "link") return h("span.entry", content);
   const order = orderOf(state);
   return h("a.entry", { href: link("files", { path: entry.path, ...(isByName(order) ? {} : order) }) }, content);
@@ -114,7 +122,7 @@ function filterNotice(path, order, filter) {
 }
 
 function unavailable(state) {
-  if (!may(state, "list")) return empty("Your key may not list files.");
+  if (!mayBrowse(state)) return empty(isGranted(state, directoryOf(state)) ? "Your key may not list files here." : "Your key has no access to this path.");
   if (state.data?.refusal) return empty([prose(state.data.refusal), ". ", h("a", { href: link("files", { path: directoryOf(state), ...filterOf(state) }) }, "Sort by name")]);
   return empty(state.errors.data ? "The directory cannot be shown." : "Loading…");
 }
@@ -127,17 +135,18 @@ function directoryView(state) {
   const firstPage = { path, ...order, ...filterOf(state) };
   refreshSelection(entries);
   // The header is there even without entries, so that a link in it keeps the focus while the new order loads.
-  const listing = [may(state, "list") && fileTable(state, entries, may(state, "read") || (!saved && may(state, "write"))),
+  const listing = [mayBrowse(state) && fileTable(state, entries, may(state, "list") && (may(state, "read") || (!saved && may(state, "write")))),
     !data ? unavailable(state) : !entries.length && empty(query.after ? "No more entries." : query.filter ? "No name matches." : "This directory is empty.")];
   return [
-    h("div.toolbar", { id: link("files", { path }) }, crumbs(state.session.root, path),
-      may(state, "list") && [search("Filter by name", query.filter, (filter) => link("files", { path, ...order, ...(filter && { filter }) }), "filter"),
-        h("a.button", { href: link("files", { path: snapshotsOf(saved?.live ?? path) }), "aria-label": `${versions} of this path` }, versions)],
+    h("div.toolbar", { id: link("files", { path }) }, crumbs(state.session, path),
+      mayBrowse(state) && search("Filter by name", query.filter, (filter) => link("files", { path, ...order, ...(filter && { filter }) }), "filter"),
+      may(state, "list") && h("a.button", { href: link("files", { path: snapshotsOf(saved?.live ?? path) }), "aria-label": `${versions} of this path` }, versions),
       isWritable && uploadActions(state, path),
       data?.marks.is_configurable && button("Bucket settings", () => settingsDialog(path))),
+    grantLinks(state.session, path),
     markNotice(state.data?.marks?.self),
     versioningNotice(data?.versioning),
-    saved ? snapshotBanner(state, saved) : uploads.render(may(state, "write")),
+    saved ? snapshotBanner(state, saved) : uploads.render((target) => may(state, "write", target)),
     filterNotice(path, order, query.filter),
     h("section.card.listing", listing, h("footer",
       h("span.muted", data?.self.type === "directory" && totalsText(data), isWritable && h("span.wide", "Drop files or directories to upload them.")),
@@ -161,7 +170,7 @@ function historyRow(state, version) {
 function deletedRow(state, { path, name: leaf, type, deleted_ms }) {
   const run = () => restoreVersion(state, { path }).catch((error) => report(state, [], [prose(error.message)]));
   return [h("a.entry", { href: link("files", { path: snapshotsOf(path) }) }, icon(type), h("span", name(leaf))), deleted_ms ? h("span.muted", time(deleted_ms)) : "",
-    type === "file" && may(state, "read") && may(state, "append") && button("Restore", run, { id: `restore ${path}`, "aria-label": `Restore ${name(leaf)}` })];
+    type === "file" && may(state, "read", path) && may(state, "append", path) && button("Restore", run, { id: `restore ${path}`, "aria-label": `Restore ${name(leaf)}` })];
 }
 
 /** Render the versions of a file, and the deleted entries of a directory. A path can have been both. */
@@ -184,10 +193,10 @@ function versionsView(state) {
   const path = directoryOf(state);
   const columns = ["Snapshot|grow", "Snapshot of|wide", "Taken|num wide", "Modified|num wide", "Size|num", "|actions"];
   const listing = !data ? unavailable(state) : data.entries.length ? table("versions", columns, data.entries.map((version) => versionRow(state, version)))
-    : empty(state.session.root === "/" ? "Neither this path nor a directory above it has a snapshot. The operator can create one."
+    : empty(may(state, "list", "/") ? "Neither this path nor a directory above it has a snapshot. The operator can create one."
       : "Your directory has no snapshot that covers this path. Only the operator can see those of the directories above it.");
   return [
-    h("div.toolbar", crumbs(state.session.root, path, data?.history ? "Versions" : "Snapshots"),
+    h("div.toolbar", crumbs(state.session, path, data?.history ? "Versions" : "Snapshots"),
       data?.history && may(state, "read") && may(state, "write") && button("Restore to a time…", () => restoreToTime(state, splitSnapshot(path).live))),
     data?.history && historyCards(state, data.history),
     data?.trash.length > 0 && h("section.card.listing", trashTable(state, data.trash),
@@ -214,11 +223,11 @@ async function loadPage(state) {
 }
 
 // A key without the right `list` still learns whether its uploads are public.
-const loadMarks = async (path) => (isVersionList(path) ? null : get("marks", { path }).then((marks) => ({ marks }), () => null));
+const loadMarks = async (state, path) => (isVersionList(path) || !isGranted(state, path) ? null : get("marks", { path }).then((marks) => ({ marks }), () => null));
 
 export const files = {
   title: "Files",
-  load: (state) => (may(state, "list") ? loadPage(state) : loadMarks(directoryOf(state))),
+  load: (state) => (mayBrowse(state) ? loadPage(state) : loadMarks(state, directoryOf(state))),
   dropTarget: (state) => may(state, "append") && state.data?.self?.type !== "file" && !splitSnapshot(directoryOf(state)) && directoryOf(state),
   render(state) {
     files.isLoadedOnce = Boolean(state.data?.isCostly);
@@ -233,7 +242,7 @@ function trashRow(state, entry) {
     () => report(state, [["Restored ", pathLink(parentOf(path), path)]]), (error) => report(state, [], [prose(error.message)]));
   const restore = button("Restore", run, { id: `restore-${trash_id}`, "aria-label": `Restore ${name(path)}` });
   return [[h("span.entry", icon(entry.type), h("span", wrapped(path))), h("span.muted.narrow", time(entry.deleted_ms))], h("span.muted", time(entry.deleted_ms)),
-    h("span.muted", actor), h("span.muted", `in ${duration(Math.max(0, entry.expires_ms - Date.now()) / 1000)}`), size(entry.size), may(state, "write") && restore];
+    h("span.muted", actor), h("span.muted", `in ${duration(Math.max(0, entry.expires_ms - Date.now()) / 1000)}`), size(entry.size), may(state, "write", parentOf(path)) && restore];
 }
 
 const trashTable = (state, entries) =>

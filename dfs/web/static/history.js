@@ -1,13 +1,14 @@
 // The file versions of a versioned directory: what the file browser says about them, and their actions.
 
-import { pathLink, quoted, refusal, report } from "./actions.js";
+import { pathLink, quoted, report } from "./actions.js";
 import { downloadUrl, get, post } from "./api.js";
 import { confirmDialog, formDialog } from "./dialogs.js";
 import { h } from "./dom.js";
 import { count, duration, exactTime, number, time } from "./format.js";
 import { keepsVersions } from "./keeping.js";
-import { leafOf, withSuffix } from "./paths.js";
+import { isBelow, leafOf, withSuffix } from "./paths.js";
 import { previewDialog } from "./preview.js";
+import { refusal } from "./rights.js";
 import { badge, prose, wrapped } from "./widgets.js";
 
 /** Load a page of a path's versions and one of the deleted entries below it. Resolve to null if it is not versioned. */
@@ -18,7 +19,7 @@ export async function loadHistory(path, { after = "", start = "" }) {
 
 /** Return the totals of a directory without those of the old versions in `roots`. */
 export function listedTotals(entry, roots) {
-  const inside = roots.filter(({ path }) => `${path}/`.startsWith(entry.path === "/" ? "/" : `${entry.path}/`));
+  const inside = roots.filter(({ path }) => isBelow(path, entry.path));
   const sum = (key) => inside.reduce((total, root) => total + root[key], 0);
   return { file_count: Math.max(0, entry.file_count - sum("version_count")), size: Math.max(0, entry.size - sum("size")), old_size: sum("size") };
 }
@@ -96,8 +97,8 @@ export async function restoreToTime(state, path) {
 }
 
 export const versionActions = (state, version) => [
-  { label: "Preview", run: () => previewDialog(version.entry.path), refusal: refusal(state, "read") },
-  { label: "Download", href: downloadUrl(version.entry.path), refusal: refusal(state, "read") },
-  !version.is_latest && { label: "Restore…", run: () => restore(state, version), refusal: refusal(state, "read", "write") },
-  { label: "Restore a copy…", run: () => restoreCopy(state, version), refusal: refusal(state, "read", "append") },
+  { label: "Preview", run: () => previewDialog(version.entry.path), refusal: refusal(state, version.path, "read") },
+  { label: "Download", href: downloadUrl(version.entry.path), refusal: refusal(state, version.path, "read") },
+  !version.is_latest && { label: "Restore…", run: () => restore(state, version), refusal: refusal(state, version.path, "read", "write") },
+  { label: "Restore a copy…", run: () => restoreCopy(state, version), refusal: refusal(state, version.path, "read", "append") },
 ].filter(Boolean);

@@ -4,16 +4,22 @@ import { change, destroy, directoryField, directoryLink, listing, rowButton, too
 import { get, post } from "./api.js";
 import { contentDialog } from "./dialogs.js";
 import { h } from "./dom.js";
-import { name, time } from "./format.js";
+import { count, name, time } from "./format.js";
+import { isBelow } from "./paths.js";
+import { rightsAt } from "./rights.js";
 import { badge, button, copyField, link, prose } from "./widgets.js";
 
+const GRANTS_SHOWN_MAX = 8; // of a key, except in the results of a search
 const RIGHTS = [
-  ["read", "Read: download files", true],
-  ["list", "List: see the names of files", true],
-  ["append", "Append: add files and data, but replace nothing", false],
-  ["write", "Write: change, rename and delete", false],
-  ["govern", "Govern: override governance locks and legal holds", false],
+  ["read", "Read: download files"],
+  ["list", "List: see the names of files"],
+  ["append", "Append: add files and data, but replace nothing"],
+  ["write", "Write: change, rename and delete"],
+  ["govern", "Govern: override governance locks and legal holds"],
 ];
+
+const rightsField = (rights = ["read", "list"]) => h("fieldset.field", h("legend", "Rights"), RIGHTS.map(([value, label]) =>
+  h("label.choice", h("input", { type: "checkbox", name: "rights", value, checked: rights.includes(value) }), label)));
 
 function showSecret(key) {
   if (!key) return;
@@ -35,8 +41,8 @@ const create = (state) => change(state, {
   title: "Create an access key",
   fields: [
     { name: "name", label: "Name", required: true, autofocus: true, placeholder: "backup" },
-    directoryField("", "The only directory that the key can use; created if missing."),
-    h("fieldset.field", h("legend", "Rights"), RIGHTS.map(([value, label, checked]) => h("label.choice", h("input", { type: "checkbox", name: "rights", value, checked }), label))),
+    directoryField("", "Where the key's user starts; created if missing. You can grant more directories afterwards."),
+    rightsField(),
     { name: "expires", label: "Expires", placeholder: "never", hint: "A duration such as 12h or 90d, or a time such as 2030-01-31T12:00Z." },
   ],
   action: "Create",
@@ -53,8 +59,8 @@ const rotate = (state, key) => destroy(state, {
 }).then(showSecret);
 
 /** Render the bucket settings that act as a key. If they cannot be listed, say so rather than prevent a revocation. */
-const settingsOf = (key) => get("keys/settings", { id: key.id }).then(
-  ({ entries }) => entries.length > 0 && [h("p", "These bucket settings act as this key, and stop too:"), h("ul.summary", entries.map(({ path, kind }) =>
+const settingsOf = (key, isAffected = () => true) => get("keys/settings", { id: key.id }).then(({ entries }) => entries.filter(isAffected)).then(
+  (entries) => entries.length > 0 && [h("p", "These bucket settings act as this key, and stop too:"), h("ul.summary", entries.map(({ path, kind }) =>
     h("li", h("span", name(path)), h("span.muted", kind === "policy" ? "public access" : "expiry of files"))))],
   (error) => h("p.notice.warn", "Public access and expiry that this key has set stop too, but cannot be listed now. ", prose(error.message)));
 
@@ -66,13 +72,51 @@ const revoke = async (state, key) => destroy(state, {
   done: () => `Revoked the access key ${name(key.name)}.`,
 });
 
+/** Add a grant, or change the rights of `grant`. Its path is not in a field, which would drop line breaks. */
+const setGrant = (state, key, grant) => change(state, {
+  title: grant ? `Rights of ${name(key.name)} on ${name(grant.path)}` : `Grant a directory to ${name(key.name)}`,
+  message: grant && "Share links, transfers, locks and bucket settings end if they need a right that you remove.",
+  fields: [!grant && directoryField("", "Created if missing. If the key has a grant for this directory, its rights are replaced."), rightsField(grant?.rights)],
+  action: grant ? "Save" : "Grant",
+  run: ({ path = grant.path }, data) => post("keys/grants/set", { id: key.id, path }, { rights: data.getAll("rights") }),
+  done: () => `Changed the grants of ${name(key.name)}.`,
+});
+
+async function removeGrant(state, key, grant) {
+  const others = key.grants.filter((one) => one !== grant), kept = new Set(rightsAt(others, grant.path));
+  return destroy(state, {
+    title: `Remove the grant of ${name(key.name)} on ${name(grant.path)}?`,
+    message: [h("p", "The share links, transfers, locks and bucket settings that need this grant end. The files and the key's other grants are kept."),
+      kept.size > 0 && h("p.notice.warn", `A grant above this directory still gives the key these rights here: ${[...kept].join(", ")}.`),
+      await settingsOf(key, ({ path }) => isBelow(path, grant.path) && !rightsAt(others, path).length)],
+    action: "Remove",
+    run: () => post("keys/grants/remove", { id: key.id, path: grant.path }),
+    done: () => `Removed the grant of ${name(key.name)} on ${name(grant.path)}.`,
+  });
+}
+
+/** The ID keeps a focused button from being reused for another grant. */
+function grantItem(state, key, grant) {
+  const subject = `the grant of ${name(key.name)} on ${name(grant.path)}`;
+  return h("li", { id: `grant ${key.id} ${grant.path}` },
+    h("div", directoryLink(grant.path), h("p.note", grant.rights.join(", "), grant.groups.length > 0 && ` · GID ${grant.groups.join(", ")}`)),
+    key.status !== "revoked" && [key.grants.length > 1 && rowButton("Remove", subject, () => removeGrant(state, key, grant), { class: "danger" }),
+      rowButton("Edit", subject, () => setGrant(state, key, grant))]);
+}
+
+function grantList(state, key) {
+  const shown = state.query.search ? key.grants : key.grants.slice(0, GRANTS_SHOWN_MAX);
+  return h("ul.grants", shown.map((grant) => grantItem(state, key, grant)),
+    shown.length < key.grants.length && h("li", h("a.muted", { href: link("keys", { ...state.query, page: 0, search: key.name }) }, `Show all ${count(key.grants.length, "grant")}`)));
+}
+
 const row = (state) => (key) => [
-  [h("strong", name(key.name)), h("p.note.narrow", name(key.path), ` · ${key.rights.join(", ")}`, key.status !== "active" && ` · ${key.status}`)],
+  [h("strong", name(key.name)), key.status !== "active" && h("p.note.narrow", key.status)],
   badge(key.status, { active: "good", revoked: "" }[key.status] ?? "warn"),
-  directoryLink(key.path),
-  key.rights.join(", "),
+  grantList(state, key),
   h("span.muted", key.expires_ms ? time(key.expires_ms) : "Never"),
-  key.status !== "revoked" && h("div.buttons", rowButton("Rotate", name(key.name), () => rotate(state, key)), rowButton("Revoke", name(key.name), () => revoke(state, key), { class: "danger" })),
+  key.status !== "revoked" && h("div.buttons", rowButton("Add grant", `to ${name(key.name)}`, () => setGrant(state, key)),
+    rowButton("Rotate", name(key.name), () => rotate(state, key)), rowButton("Revoke", name(key.name), () => revoke(state, key), { class: "danger" })),
 ];
 
 export const keys = {
@@ -86,10 +130,10 @@ export const keys = {
         button("Create key", () => create(state), { class: "primary" })),
       listing(state, state.data, {
         id: "keys",
-        columns: ["Name|subject", "Status|wide", "Directory|grow wide", "Rights|wide", "Expires|wide", "|num"],
+        columns: ["Name|subject", "Status|wide", "Grants|grow", "Expires|wide", "|num"],
         row: row(state),
         none: search ? "No access key matches." : "There are no access keys.",
-        note: "A key gives a user or a program rights on one directory, through S3, a mount or this dashboard.",
+        note: "A key gives a user or a program rights on its directories, through S3, a mount or this dashboard.",
       }),
     ];
   },

@@ -3,6 +3,7 @@
 export const join = (directory, leaf) => (leaf ? `${directory === "/" ? "" : directory}/${leaf}` : directory);
 export const parentOf = (path) => path.slice(0, path.lastIndexOf("/")) || "/";
 export const leafOf = (path) => path.slice(path.lastIndexOf("/") + 1);
+export const isBelow = (path, directory) => directory === "/" || `${path}/`.startsWith(`${directory}/`); // or equal
 export const snapshotsOf = (path) => join(path, ".snapshot");
 export const originalOf = (path) => path.replace(/\/\.snapshot\/\.snapshot\/\w+$/, ""); // of a file version
 export const withSuffix = (path, text) => path.replace(/(?<=[^/])(\.[^./]*)?$/, (extension) => ` (${text})${extension}`);

@@ -96,11 +96,12 @@ function row(upload, mayReplace) {
   return h(`li.${upload.state}`, { id: upload.id }, h("div", h("strong", name(upload.path)), h("p", detail)), actions);
 }
 
+/** Render the queue. `mayReplace` takes a path, because the uploads can be in several grants. */
 export function render(mayReplace) {
   if (!uploads.length) return h("div", { hidden: true });
   const shown = ORDER.flatMap((state) => inState(state)).slice(0, ROWS_MAX);
   const action = inState("waiting", "sending").length ? button("Cancel all", () => clear(["waiting", "sending"])) : button("Clear", () => clear());
-  return h("div", card(`${inState("done").length} of ${count(uploads.length, "file")} uploaded`, action, conflictBar(mayReplace), h("ul", { id: "uploads" }, shown.map((upload) => row(upload, mayReplace)))));
+  return h("div", card(`${inState("done").length} of ${count(uploads.length, "file")} uploaded`, action, conflictBar(inState("exists").every(({ path }) => mayReplace(path))), h("ul", { id: "uploads" }, shown.map((upload) => row(upload, mayReplace(upload.path))))));
 }
 
 addEventListener("beforeunload", (event) => inState("waiting", "sending").length && event.preventDefault());

@@ -59,7 +59,7 @@ def test_key_is_created_rotated_and_revoked(client, dashboard, page, odd):
     record = client.keys.get(file.key.id)
     assert (record.name, record.root) == ("console", f"{odd}/new")
     assert record.expires_ms == pytest.approx(record.created_ms + 2 * 86_400_000, abs=3_600_000)
-    assert page.texts("#keys td:nth-child(4)") == ["list, append, write"]
+    assert page.texts("#keys .grants .note") == ["list, append, write"]
     assert file.to_text() == client.keys.key_file(record).to_text()
     assert first["secret"] not in page.browser.page_source + dashboard.log_path.read_text()
 
