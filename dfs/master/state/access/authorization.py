@@ -209,7 +209,10 @@ def _denied(key: m.KeyRecord, rights: int, path: str, reason: str) -> AccessDeni
 
 
 def _lacks(key: m.KeyRecord, needed: int, held: int, path: str) -> AccessDenied:
-    return _denied(key, needed & ~held, path, f"its rights are {', '.join(m.KeyRights(held).names)}")
+    error = _denied(key, needed & ~held, path, f"its rights are {', '.join(m.KeyRights(held).names)}")
+    if needed & ~held & LIST and key.grants.is_ancestor(path):
+        error.details[OUTSIDE] = "ancestor"
+    return error
 
 
 def _outside(key: m.KeyRecord, need: Need, resolved: str) -> AccessDenied:

@@ -77,6 +77,8 @@ def test_key_sees_ancestors_only_after_its_first_grant(world):
     assert (status.mode, status.uid, status.xattrs) == (0o40755, 0, ())
     assert user.send(m.Touch, "/home").details["outside"] == "ancestor"
     assert user.send(m.Stat, "/home/.snapshot").details["outside"] == "yes"
+    world.admin.do(m.SetGrant, "k", "/home", APPEND)
+    assert user.send(m.ListQuotas, "/home").details["outside"] == "ancestor"
 
 
 def test_no_move_or_link_gains_a_right(world):
