@@ -190,12 +190,16 @@ class Trash:
         """Remove and return existing entries. `trash_ids` must be ascending."""
         entries = [self._entries.pop(trash_id) for trash_id in trash_ids]
         by_path: defaultdict[str, list[int]] = defaultdict(list)
+        by_place: defaultdict[tuple[str, tuple[int, ...]], list[int]] = defaultdict(list)
         for trash_id, entry in zip(trash_ids, entries, strict=True):
             by_path[entry.path].append(trash_id)
             self._count_below(entry.path, -1)
             self.directories.dereference(entry.directories)
-            _index(self.index.remove, trash_id, entry)
+            if entry.deleted_us:
+                by_place[entry.path, entry.directories[1 : entry.path.count("/")]].append(trash_id)
             account((self.totals,), entry.node, -1)
+        for (path, inodes), ids in by_place.items():  # together, because a name can have a million entries
+            self.index.remove(path.split("/")[1:], inodes, *ids)
         for path, ids in by_path.items():
             delete_sorted(self._by_path[path], ids)
             if not self._by_path[path]:

@@ -3,10 +3,12 @@
 Commands can copy the files that it names, so it depends only on which entries exist, and not on their history.
 """
 
-from bisect import bisect_left, insort
+from bisect import insort
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from hashlib import blake2b
 
+from dfs.master.state.tree.key_trash import delete_sorted
 from dfs.master.state.tree.nodes import EntryTable
 from dfs.paths import NAME_SIZE_MAX, encode_name
 
@@ -17,7 +19,11 @@ type Item = int  # a trash ID, or the negated inode of a subdirectory that has e
 
 def _numbered(name: str, item: Item) -> str:
     suffix = f".deleted-{item}" if item > 0 else f".deleted-d{-item}"
-    return (name if len(encode_name(name + suffix)) <= NAME_SIZE_MAX else name[:_SHORT_NAME]) + suffix
+    if len(encode_name(name + suffix)) <= NAME_SIZE_MAX:
+        return name + suffix
+    if item < 0:  # a directory that was renamed is an item under several names, which may have the same beginning
+        suffix += f"-{blake2b(encode_name(name), digest_size=12).hexdigest()}"
+    return name[:_SHORT_NAME] + suffix
 
 
 @dataclass(slots=True, eq=False)
@@ -38,15 +44,15 @@ class Place:
             place = place.below[key]
         place.add_item(names[-1], trash_id)
 
-    def remove(self, names: Sequence[str], inodes: Sequence[int], trash_id: int) -> None:
-        """Undo `add`, and remove the places that become empty."""
+    def remove(self, names: Sequence[str], inodes: Sequence[int], *trash_ids: int) -> None:
+        """Undo `add` for ascending IDs, and remove the places that become empty."""
         keys, places = list(zip(names[:-1], inodes, strict=False)), [self]
         for key in keys:
             places.append(places[-1].below[key])
-        places[-1].remove_item(names[-1], trash_id)
+        places[-1].remove_items(names[-1], trash_ids)
         while keys and not places.pop().items:
             del places[-1].below[key := keys.pop()]
-            places[-1].remove_item(key[0], -key[1])
+            places[-1].remove_items(key[0], [-key[1]])
 
     def add_item(self, name: str, item: Item) -> None:
         if (items := self.items.get(name)) is None:
@@ -56,14 +62,14 @@ class Place:
         for one in items if len(items) == 2 else (item,):
             self.numbered.add(_numbered(name, one), (name, one))
 
-    def remove_item(self, name: str, item: Item) -> None:
+    def remove_items(self, name: str, removed: Sequence[Item]) -> None:
         items = self.items.get(name) or []
-        if len(items) == 1:
+        if len(items) > 1:
+            for one in items if len(items) - len(removed) == 1 else removed:
+                self.numbered.remove(_numbered(name, one))
+        delete_sorted(items, removed)
+        if not items:
             self.items.remove(name)
-            return
-        for one in items if len(items) == 2 else (item,):
-            self.numbered.remove(_numbered(name, one))
-        del items[bisect_left(items, item)]
 
     def contents(self) -> list[object]:
         """Return everything at and below this place, for a comparison."""

@@ -30,6 +30,7 @@ from dfs.net.stamps import HISTORY
 from dfs.paths import SNAPSHOTS, TRASH_NAMES, split
 
 SKIPPED_MAX: Final = 30_000  # names that one request examines without listing them, which takes about 0.1 s
+_COMPARED_MAX: Final = 8  # the newest former directories of a name, among which the last deleted one is sought
 _PAGE: Final = 64
 _MADE_UP: Final = 1 << 59  # above all allocated inodes
 
@@ -147,7 +148,8 @@ class _Deleted(_Computed):
         """Return what was last deleted under a name, among the items that are shown."""
         if name not in self._last:
             items = self.place.items.get(name) or []
-            shown = (it for it in (*items[-1:], *items[: bisect_left(items, 0)]) if self._is_shown(name, it))
+            directories = items[: min(bisect_left(items, 0), _COMPARED_MAX)]
+            shown = (it for it in (*items[-1:], *directories) if self._is_shown(name, it))
             self._last[name] = max(shown, key=self._last_id, default=None)
         return self._last[name]
 

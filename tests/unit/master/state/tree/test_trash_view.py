@@ -7,7 +7,7 @@ import pytest
 
 from dfs.master.raft_state import MasterState
 from dfs.master.state.queries.listings import list_tree
-from dfs.master.state.tree import trash_view
+from dfs.master.state.tree import trash_index, trash_view
 from dfs.net import messages as m
 from dfs.net.parts import NewAttributes
 from dfs.net.stamps import stamp_of
@@ -84,6 +84,34 @@ def test_the_last_deletion_has_the_name_and_earlier_ones_are_numbered(admin, nam
     admin.do(m.Undelete, f"/d/{name}")
     assert names(admin, "/d" + T) == [name]
     assert admin.do(m.Stat, f"/d{T}/{name}").size == 1
+
+
+@pytest.mark.parametrize("expired_count", [1, 2, 3, 4])
+def test_entries_of_one_name_leave_the_index_together(admin, world, monkeypatch, expired_count):
+    ids = [delete_new(admin, "/d/f") for _ in range(4)]
+    sizes, delete = [], trash_index.delete_sorted
+    monkeypatch.setattr(trash_index, "delete_sorted", lambda *it: sizes.append(len(it[1])) or delete(*it))
+    world.state.parts.namespace.purge(ids[:expired_count])
+    assert (sizes[0], len(names(admin, "/d" + T))) == (expired_count, 4 - expired_count)
+
+
+def test_long_names_of_one_renamed_directory_get_different_numbered_names(admin):
+    first, second = "/d/" + "x" * 254 + "1", "/d/" + "x" * 254 + "2"
+    delete_new(admin, f"{first}/f"), admin.do(m.Rename, first, second)
+    delete_new(admin, f"{second}/g"), admin.do(m.RemoveDirectory, second)
+    delete_new(admin, first), delete_new(admin, second)
+    assert sorted(it.rpartition("/")[2] for it in names(admin, "/d" + T) if "/" in it) == ["f", "g"]
+    assert len(set(names(admin, "/d" + T))) == 6
+
+
+def test_a_lookup_examines_a_limited_number_of_former_directories_of_a_name(admin, monkeypatch):
+    for number in range(50):
+        delete_new(admin, f"/d/build/f{number}"), admin.do(m.RemoveDirectory, "/d/build")
+    assert sum("/" in it for it in names(admin, "/d" + T)) == 50
+    examined, is_shown = [], trash_view._Deleted._is_shown
+    monkeypatch.setattr(trash_view._Deleted, "_is_shown", lambda *it: examined.append(it) or is_shown(*it))
+    admin.do(m.Stat, f"/d{T}/build/f49")
+    assert len(examined) < 20
 
 
 def test_a_tree_that_was_deleted_by_entries_is_put_together(admin):
