@@ -60,7 +60,7 @@ from dfs.master.state.operations.request_paths import followed
 from dfs.master.state.operations.version_effects import activate_former_mirrors, keeping_versions
 from dfs.master.state.parts import TIME_MAX_MS, StateParts
 from dfs.master.state.queries.confinement import Reach
-from dfs.master.state.tree.key_trash import EarlyExpiry
+from dfs.master.state.tree.key_trash import EarlyExpiry, trash_account
 from dfs.net import messages as m
 from dfs.net.parts import CallId
 from dfs.net.security.caller import Caller
@@ -340,7 +340,7 @@ def _as_key(key: m.KeyRecord, handler: Handler, parts: StateParts, found: m.Mess
         reply = handler(parts, limit_replication(parts, key, found))
     limit_copies(parts, found)
     if parts.trash.next_id > first_id:
-        parts.trash.charge(key.key_id, first_id, Reach(parts, key.grants).space_quota())
+        parts.trash.charge(trash_account(key), first_id, Reach(parts, key.grants).space_quota())
     return drop_privileges(parts, key, found, reply)
 
 

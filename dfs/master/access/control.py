@@ -225,7 +225,12 @@ class AccessControl:
         if own >= KEY_REQUESTS_MAX or is_crowded(own, self._in_progress_count, PENDING_COMMANDS_MAX):
             raise Overloaded(f"access key {key.name!r} has {own} requests in progress, its limit")
         if not isinstance(request, m.Mutation) or request.call.sequence > 1:  # a first call creates its session
-            check_request(key, request)
+            try:
+                check_request(key, request)
+            except AccessDenied as error:
+                if "right" in error.details:  # a follower may not know of a new grant
+                    self._leadership.require()
+                raise
         self._check_state(request)
         if (backlog := self._audit.backlog_error(request)) and _is_audited(request):
             raise backlog

@@ -84,8 +84,14 @@ def _listing(_viewer: Viewer, reply: m.ListDirectoryReply) -> m.ListDirectoryRep
 
 
 def _differences(viewer: Viewer, reply: m.DiffDirectoriesReply) -> m.DiffDirectoriesReply:
-    found = [replace(it, old=_entry(viewer, it.old), new=_entry(viewer, it.new)) for it in reply.differences]
-    return replace(reply, differences=tuple(found), roots=tuple(_compared(viewer, it) for it in reply.roots))
+    """Without the read right, a comparison shows only the extended attributes that a listing does."""
+    trim = _trimmed if all(viewer.may(READ, root.path) for root in reply.roots) else _as_listed
+
+    def entry(it: m.DiffEntry | None) -> m.DiffEntry | None:
+        return replace(it, status=trim(it.status)) if it and it.status.xattrs else it
+
+    found = [replace(it, old=entry(it.old), new=entry(it.new)) for it in reply.differences]
+    return replace(reply, differences=tuple(found), roots=tuple(map(trim, reply.roots)))
 
 
 def _past(_viewer: Viewer, reply: m.ListPastReply) -> m.ListPastReply:
@@ -131,14 +137,7 @@ def _trimmed(status: FileStatus) -> FileStatus:
     return replace(status, xattrs=tuple(item for item in status.xattrs if not item[0].startswith(TRUSTED_XATTRS)))
 
 
-def _entry(viewer: Viewer, entry: m.DiffEntry | None) -> m.DiffEntry | None:
-    return replace(entry, status=_compared(viewer, entry.status)) if entry and entry.status.xattrs else entry
-
-
-def _compared(viewer: Viewer, status: FileStatus) -> FileStatus:
-    """Without the read right, a comparison shows only the extended attributes that a listing does."""
-    if viewer.key.grants.least_rights(LIST) & READ:
-        return _trimmed(status)
+def _as_listed(status: FileStatus) -> FileStatus:
     return replace(status, xattrs=tuple(item for item in status.xattrs if item[0].startswith(SYSTEM_XATTRS)))
 
 

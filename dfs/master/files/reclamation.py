@@ -162,8 +162,8 @@ class SpaceReclaimer:
 
     def _needed_accounts(self, key_id: bytes, shortage: Shortage) -> Sequence[bytes]:
         """Return the key's own account if that can make room, otherwise all that yield to it, or none."""
-        choices = (key_id,), self._state.parts.yielding_accounts(key_id)
-        return next((accounts for accounts in choices if self._can_suffice(accounts, shortage)), ())
+        yielding = self._state.parts.yielding_accounts(key_id)
+        return next((accounts for accounts in (yielding[:1], yielding) if self._can_suffice(accounts, shortage)), ())
 
     def _can_suffice(self, accounts: Sequence[bytes], shortage: Shortage) -> bool:
         """Whether the trash of these accounts is large enough to make room.

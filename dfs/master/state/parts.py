@@ -56,7 +56,7 @@ from dfs.master.state.table import BoundTable, Table, Trees, check_all_listed, o
 from dfs.master.state.tree.detached import is_detached
 from dfs.master.state.tree.expiry import expire_key_trash, expire_step
 from dfs.master.state.tree.inodes import INODE_INDEX, InodeIndex
-from dfs.master.state.tree.key_trash import EarlyExpiry, yielding_account
+from dfs.master.state.tree.key_trash import EarlyExpiry, trash_account, yielding_account
 from dfs.master.state.tree.namespace import Namespace, ResolvedPath
 from dfs.master.state.tree.nodes import Directory, File, Node, node_below, stored_size_of, time_us
 from dfs.master.state.tree.quotas import QUOTAS, REMOVED_QUOTAS, QuotaTable, growths
@@ -610,7 +610,7 @@ class StateParts:
     def yielding_accounts(self, key_id: bytes) -> tuple[bytes, ...]:
         """Return the accounts of the trash that gives way to the writes of an access key, its own first."""
         key = self.keys.get(key_id)
-        return (key_id,) if key is None else (key_id, yielding_account(key.name))
+        return (key_id,) if key is None else (trash_account(key), yielding_account(key.name))
 
     def release(self, node: Node) -> None:
         """Queue a deleted file or tree to be freed. Its chunks are dereferenced in steps after this command."""

@@ -192,8 +192,10 @@ def _check_undelete(parts: StateParts, reach: Reach, key: m.KeyRecord, requested
     paths = requested, path
     found_id = trash_id or parts.trash.newest_of_any(paths)
     entry = parts.trash.get(found_id)
-    is_match = entry is not None and entry.inner_path(paths, parts.level) is not None
-    if is_match and reach.has_trash_entry(found_id, WRITE):
+    inner = None if entry is None else entry.inner_path(paths, parts.level)
+    if entry is not None and inner is not None and reach.has_trash_entry(found_id, WRITE):
+        if key.granted and entry.path + inner != path:  # a symbolic link makes it a move
+            _check_gain(reach, key, requested, path)
         return
     if trash_id:
         raise NotFound(error_texts.ENTRY_NOT_IN_TRASH(path=shown(requested), trash_id=trash_id))

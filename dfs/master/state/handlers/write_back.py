@@ -34,6 +34,7 @@ from dfs.master.state.operations.version_effects import by_handler
 from dfs.master.state.parts import StateParts
 from dfs.master.state.queries.confinement import Reach
 from dfs.master.state.tree.budget import Budget, work_at
+from dfs.master.state.tree.key_trash import trash_account
 from dfs.master.state.tree.nodes import File, stored_size_of
 from dfs.net import messages as m
 from dfs.net.attributes import ID_MAX, make_attributes
@@ -307,8 +308,7 @@ def _save(parts: StateParts, delegate: Delegate, call: CallId, step: _Step, exec
     """
     change, extents = step.change, step.extents
     key, seen = parts.keys.get(delegate.id[:-ID_SIZE]), change.expected[0]
-    root = paths.ROOT if key is None else key.grants.root_of(change.paths[0], WRITE) or key.grants.roots(WRITE)[0]
-    path = _saved_path(parts, root, change)
+    path = _saved_path(parts, key, change)
     uid, gid = (key and key.owner) or (min(max(0, seen.uid), ID_MAX), min(max(0, seen.gid), ID_MAX))
     attributes = make_attributes(stat.S_IFREG | seen.mode & stat.S_IRWXU, uid, gid, parts.replication)
     size, trash_id = sum(length for _, _, length in extents), 0
@@ -333,13 +333,22 @@ def _save(parts: StateParts, delegate: Delegate, call: CallId, step: _Step, exec
         file.inode = file.version = parts.namespace.allocate_id()
         trash_id = parts.namespace.add_to_trash(path, file, parts.clock_ms)
         if key is not None:
-            parts.trash.charge(key.key_id, trash_id, Reach(parts, key.grants).space_quota())
+            parts.trash.charge(trash_account(key), trash_id, Reach(parts, key.grants).space_quota())
     return path, trash_id
 
 
-def _saved_path(parts: StateParts, root: str, change: m.DeferredChange) -> str:
-    """Return a valid path below `root` for the data of a rejected change."""
+def _saved_path(parts: StateParts, key: m.KeyRecord | None, change: m.DeferredChange) -> str:
+    """Return a valid path for the data of a rejected change, in the grant for which it was written.
+
+    If the key may have lost that grant, the data goes to the root directory. Its other grants have other readers.
+    """
     suffix = "rejected", change.expected[0].inode, change.number
+    if key is None:
+        root = paths.ROOT
+    elif (granted := key.grants.root_of(change.paths[0], WRITE)) is None and key.reductions:
+        return paths.saved_path("/unnamed", *suffix)
+    else:
+        root = granted or key.grants.roots(WRITE)[0]
     with suppress(DfsError):
         for name in paths.split(path := paths.saved_path(change.paths[0], *suffix)):
             paths.check_canonical(name)

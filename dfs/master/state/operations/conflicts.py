@@ -13,6 +13,8 @@ from dfs.paths import INODE_MARK, ROOT, SNAPSHOTS_MARK, is_in_trash, parent
 def recall_for(parts: StateParts, sent: m.Message, resolved: m.Message, key: m.KeyRecord | None) -> None:
     """Raise `Overloaded` if a request could observe or disturb a mount's unsent changes."""
     delegates = parts.delegates
+    if _only_changes_grant(parts, resolved):  # no mount may delay the loss of a right
+        return
     if isinstance(sent, m.ListTrash | m.EmptyTrash):  # any subtree may have unsent deletions
         for root in [ROOT] if key is None else key.grants.roots():
             parts.require_returned(root)
@@ -30,6 +32,14 @@ def recall_for(parts: StateParts, sent: m.Message, resolved: m.Message, key: m.K
             if key is not None and key.grants.is_ancestor(path):  # its outline shows no other subtree
                 found = [one for one in found if key.grants.rights_within(one)]
             delegates.recall([one for one in found if delegates.holders[one] != sender], path, sender)
+
+
+def _only_changes_grant(parts: StateParts, request: m.Message) -> bool:
+    """Whether a request ends or changes a grant that exists, and creates no directory."""
+    if not isinstance(request, m.SetGrant):
+        return isinstance(request, m.RemoveGrant)
+    is_known = parts.keys.has_name(request.name) and parts.keys.named(request.name).grants.get(request.path) is not None
+    return is_known and node_below(parts.namespace.root, components(request.path)) is not None
 
 
 def _is_blocked(parts: StateParts, request: m.Message, subtree: str, path: str) -> bool:

@@ -14,6 +14,7 @@ from dfs.master.state.tree.namespace import Namespace
 from dfs.master.state.tree.nodes import Directory, File, Node, node_below
 from dfs.master.state.tree.trash import ReleaseQueue
 from dfs.master.state.tree.unlinked import Expired
+from dfs.rules.ids import ID_SIZE
 
 STEP_MAX = 2_000  # index rows removed after each command: a few milliseconds
 _NAME_COST: Final = 10  # resolving a path counts as this many rows
@@ -21,9 +22,9 @@ _NAME_COST: Final = 10  # resolving a path counts as this many rows
 
 def expire_key_trash(namespace: Namespace) -> EarlyExpiry | None:
     """Expire a bounded number of the oldest trash entries of the next access key that is over its limit."""
-    key_id, due = namespace.trash.of_keys.take_due()
+    account, due = namespace.trash.of_keys.take_due()
     last = namespace.trash.get(due[-1]) if due else None
-    return None if last is None else EarlyExpiry(key_id, len(due), namespace.purge(due), due[-1], last.path)
+    return None if last is None else EarlyExpiry(account[:ID_SIZE], len(due), namespace.purge(due), due[-1], last.path)
 
 
 def expire_step(namespace: Namespace, released: ReleaseQueue, now_us: int) -> None:

@@ -17,6 +17,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from dfs.net.messages import KeyRecord
+
 KEY_TRASH_NODES_MAX = 2_000_000  # files and directories: a tenth of the cluster's limit
 STEP_MAX = 1_000  # entries expired after each command, as many as one `DeleteMany` adds
 
@@ -56,6 +58,11 @@ class _Usage:
 
 
 _UNUSED: Final = _Usage()
+
+
+def trash_account(key: KeyRecord) -> bytes:
+    """Return a key's own account. A loss of rights starts a new one: the key may no longer delete what the old has."""
+    return key.key_id + key.reductions.to_bytes(8) if key.reductions else key.key_id
 
 
 def yielding_account(key_name: str) -> bytes:

@@ -11,6 +11,7 @@ from dfs.net.grants import GRANTS_MAX, GROUPS_MAX
 from dfs.net.parts import LOCK_END, FileLock, NewAttributes, PackedFile
 from dfs.paths import ancestry, at_inode, is_below, join
 from dfs.rules.feature_level import LEVEL_PREVIOUS
+from tests.support.in_process.delegates import Delegate
 from tests.support.in_process.keys import ALL, EXTENTS, World, content
 
 pytestmark = [pytest.mark.long, pytest.mark.guarantee("A key is confined to its grants")]
@@ -103,6 +104,27 @@ def test_directory_cannot_move_onto_the_path_of_a_nested_grant(world):
     assert "more access" in user.send(m.Rename, "/p/w/closed", "/p/w/x").text
 
 
+def test_undelete_through_a_symbolic_link_gains_no_right(world):
+    user = member(world, w=WRITE)
+    world.admin.do(m.SetGrant, "k", "/p/w/open", READ)
+    world.admin.put("/p/w/closed/f")
+    user.do(m.Delete, "/p/w/closed/f")
+    user.do(m.RemoveDirectory, "/p/w/closed")
+    user.symlink("open", "/p/w/closed")
+    assert user.code(m.Undelete, "/p/w/closed/f") == "access_denied"
+    world.admin.do(m.SetGrant, "k", "/p/w", READ | WRITE)
+    assert user.do(m.Undelete, "/p/w/closed/f").path == "/p/w/open/f"
+
+
+def test_comparison_shows_extended_attributes_where_the_key_may_read(world):
+    user, xattrs = member(world, box=LIST | APPEND), (("user.a", b"1"),)
+    for directory, expected in (("/home", xattrs), ("/p/box", ())):
+        world.admin.do(m.MakeDirectory, f"{directory}/old")
+        world.admin.put(f"{directory}/new/f", attributes=NewAttributes(xattrs=xattrs))
+        (found,) = user.do(m.DiffDirectories, f"{directory}/old", f"{directory}/new", (("", ""),)).differences
+        assert found.new.status.xattrs == expected
+
+
 def test_quotas_stay_exact_after_moves_between_grants(world):
     user = member(world, x=ALL)
     for path in ("/home", "/p/x"):
@@ -178,6 +200,45 @@ def test_lost_rights_end_their_locks_tokens_and_feed(world, change):
     assert states == [m.KeyState.ACTIVE, m.KeyState.DISABLED], "a gateway of release 0.7 would keep the old rights"
 
 
+@pytest.mark.parametrize("change", [(m.RemoveGrant,), (m.SetGrant, READ)], ids=["removed", "reduced"])
+def test_trash_of_a_lost_grant_does_not_expire_early(world, change):
+    user, admin = member(world, x=ALL), world.admin
+    admin.do(m.SetQuota, "/home", stored_size=4)
+    admin.put("/p/x/f", b"the project")
+    user.do(m.Delete, "/p/x/f")
+    admin.do(change[0], "k", "/p/x", *change[1:])
+    for path in ("/home/a", "/home/b"):
+        user.put(path)
+        user.do(m.Delete, path)
+    assert [entry.path for entry in admin.do(m.ListTrash).entries] == ["/p/x/f", "/home/b"]
+    parts = world.state.parts
+    assert parts.trash.of_keys.size_of(parts.yielding_accounts(user.caller.key_id)) == 4, "on a full cluster"
+
+
+@pytest.mark.parametrize("change", [(m.RemoveGrant,), (m.SetGrant, READ)], ids=["removed", "reduced"])
+def test_no_mount_delays_the_loss_of_a_right(world, change):
+    user, mount = member(world, x=ALL), Delegate(world.key("colleague", "/p/x"))
+    mount.do(m.MakeDirectory, "/p/x/d")
+    mount.acquire("/p/x/d")
+    world.admin.do(change[0], "k", "/p/x", *change[1:])
+    assert user.code(m.MakeDirectory, "/p/x/e") == "access_denied"
+    assert not mount.is_recalled
+    assert world.admin.code(m.SetGrant, "k", "/p/x/d/new", ALL) == "overloaded"
+
+
+def test_unsent_data_of_a_lost_grant_is_not_saved_in_another(world):
+    mount, colleague = Delegate(member(world, x=ALL)), world.key("colleague", "/a")
+    world.admin.do(m.SetGrant, "k", "/a", ALL)
+    mount.do(m.MakeDirectory, "/p/x/d")
+    change = mount.acquire("/p/x/d").change(m.Action.CREATE_FILE, "/p/x/d/secret")
+    write = mount.change(m.Action.REPLACE_CONTENT, "/p/x/d/secret")
+    world.admin.do(m.RemoveGrant, "k", "/p/x")
+    assert mount.write_back(change, write).rejected_from == 0
+    assert colleague.do(m.ListTrash).entries == ()
+    (saved,) = world.admin.do(m.ListTrash).entries
+    assert (saved.path.partition("-")[0], saved.size) == ("/unnamed.rejected", 4)
+
+
 def test_first_remaining_grant_becomes_the_key_s_directory(world):
     user = member(world, x=READ | LIST)
     key = world.admin.do(m.RemoveGrant, "k", "/home").key
@@ -220,6 +281,14 @@ def test_invalid_grant_changes_nothing(world):
         assert world.admin.code(m.SetGrant, *fields) == code
     assert world.files() == before
     world.admin.do(m.SetGrant, "k", "/p/d0", ALL)
+
+
+def test_stale_follower_does_not_deny_a_new_grant():
+    with World(("m1", "m2", "m3")) as world:
+        user = member(world)
+        world.trio.group.cut_off("m2")
+        world.admin.do(m.SetGrant, "k", "/p", ALL)
+        assert world.run(user.request(m.Stat("/p"), "m2")).code in ("not_leader", "no_quorum")
 
 
 def test_grants_wait_for_the_end_of_an_upgrade():
