@@ -25,8 +25,9 @@ from dfs.client.api.keys import parse_rights
 from dfs.documents import key_json, s3_credentials_json
 from dfs.errors import ConfigError, DfsError, InvalidArgument, LocalError, NotFound, TargetExists
 from dfs.net.messages import KeyRecord, KeyRights, KeyState
-from dfs.net.parts import TIME_MS_MAX
+from dfs.net.parts import TIME_MS_MAX, FileStatus
 from dfs.net.security.access_key import KEY_ID_SIZE
+from dfs.rules import acl
 from dfs.rules.addresses import host_of, is_loopback
 from dfs.rules.formatting import names_text, rough_duration, shell_quote
 from dfs.rules.quantities import parse_expiry
@@ -187,12 +188,26 @@ def key_grant(
     key = keys.remove_grant(name, path) if rights is None else keys.grant(name, path, rights, groups=groups)
     if remove and (outer := key.grants.root_of(path)):
         cli.warn_once(f"the grant for {output.display(outer)} still covers {output.display(path)}")
+    if not remove and _is_shut_out(key, cli.client.stat(path)):
+        cli.warn_once(
+            f"the owner and mode of {output.display(path)} deny these rights on a mount; share the directory with "
+            "`dfs chown :GROUP` and `dfs chmod 2770`, and grant it with --group GROUP"
+        )
     for setting in _bucket_settings(cli, {key.key_id}, is_active=False, below=path):
         output.notice(f"dfs: key grant: {setting} depended on this grant")
     if as_json:
         output.print_json(key_json(key))
     else:
         output.message(f"access key {key.name} has: {grants_text(key)}")
+
+
+def _is_shut_out(key: KeyRecord, directory: FileStatus) -> bool:
+    """Whether the mode of a granted directory denies the key's owner what the grant permits. An ACL may permit it."""
+    if key.owner is None or key.owner[0] in (0, directory.uid) or acl.ACCESS in dict(directory.xattrs):
+        return False
+    is_member = directory.gid in (key.owner[1], *key.grants.groups)
+    needed = 0o7 if key.grants.rights_at(directory.path) & KeyRights.APPEND else 0o5
+    return bool(needed & ~(directory.mode >> 3 if is_member else directory.mode))
 
 
 @key_command.command("rotate", cls=Command)

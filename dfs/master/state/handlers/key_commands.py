@@ -84,20 +84,26 @@ def _checked_rights(rights: int) -> int:
 def _make_key_directory(
     parts: StateParts, command: m.CreateKey | m.SetGrant, owner: tuple[int, int] | None, group: int | None = None
 ) -> None:
-    """Create a missing directory, private to an `owner` or `group` if any. Its new parents stay the creator's."""
+    """Create a missing directory. It is shared by its `group`, or else private to an `owner` who may write in it.
+
+    Nobody else becomes its owner, because a mount with the cluster secret lets the owner do anything there.
+    """
     node = parts.namespace.locate(command.path, parents=True, with_aliases=False).node
     if isinstance(node, File):
         raise NotADirectory(f"{shown(command.path)} is a file; an access key needs a directory")
-    home_owner = owner if node is None and parts.level >= LEVEL_DIRECTORY_OWNERS else None
-    creator = command.creator if home_owner else owner or command.creator
+    is_new = node is None and parts.level >= LEVEL_DIRECTORY_OWNERS
+    creator = command.creator if is_new else owner or command.creator
     make_directory(parts, m.MakeDirectory(command.call, command.path, True, NewAttributes(creator=creator)))
-    if home_owner or (node is None and group is not None):
-        home = parts.namespace.force(command.path).node
-        assert home is not None, "the directory was created"
-        setgid = home.attributes.mode & stat.S_ISGID
-        uid, gid = home_owner or (None, None)
-        private = NewAttributes(0o700 | setgid, uid, None if setgid else gid)
-        home.attributes = changed(home.attributes, private if group is None else NewAttributes(0o2770, uid, group))
+    if not is_new:
+        return
+    made = parts.namespace.force(command.path).node
+    assert made is not None, "the directory was created"
+    setgid = made.attributes.mode & stat.S_ISGID
+    if group is not None:
+        made.attributes = changed(made.attributes, NewAttributes(0o2770, gid=group))
+    elif owner is not None and command.rights & (APPEND | WRITE):
+        uid, gid = owner
+        made.attributes = changed(made.attributes, NewAttributes(0o700 | setgid, uid, None if setgid else gid))
 
 
 @mutation(
