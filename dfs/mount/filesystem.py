@@ -37,6 +37,7 @@ from dfs.mount.remote.lease import OpenFileLease
 from dfs.mount.write_back.plan import Credentials
 from dfs.mount.write_back.rejections import Rejections
 from dfs.mount.write_back.sender import Sender
+from dfs.net.messages import KeyRights
 from dfs.net.parts import Kind
 
 _MUTATING: Final = frozenset(
@@ -141,7 +142,8 @@ class Filesystem:
             pods=pods,
             has_direct_writes=k.Feature.DIRECT_IO_ALLOW_MMAP in features,
         )
-        self._holder = DelegatingHolder(client, handover, self._files)  # before any commit, which may need its token
+        # This comes before any commit, which may need its token.
+        self._holder = DelegatingHolder(client, handover, self._files, self._may_delegate_locks)
         self._unanswered = self._restore_handles(handover)
         self._lease = OpenFileLease(client, handover.lease_id(), self._open_nodes, self._nodes.unlinked)
         self._lease.start(is_renewed=inherited is None)
@@ -184,7 +186,12 @@ class Filesystem:
         if handover.is_unmounted:
             sender.reject_queue_before(pods.last_start_ns())
         credentials = Credentials() if info.owners is None else Credentials(is_key=True, owner=info.owners.owner)
-        self._write_back.enable(sender, self._nodes, handover.calls, credentials, memory_size)
+        may_delegate = partial(self._grants.has, right=KeyRights.READ | KeyRights.WRITE)
+        self._write_back.enable(sender, self._nodes, handover.calls, credentials, memory_size, may_delegate)
+
+    def _may_delegate_locks(self, inode: int) -> bool:
+        node = self._nodes.by_number(inode)
+        return node is None or self._grants.has(node, KeyRights.READ | KeyRights.APPEND)
 
     def _wrapped(self, handlers: dict[type[k.Body], Handler]) -> dict[type[k.Body], Handler]:
         """Add the caller's UID, fencing, revealing, the lease of unlinked files and the reports of rejected changes."""

@@ -2,6 +2,8 @@
 
 The masters decide every request. The mount needs the grants to show owners, and to refuse data at once that the masters
 would deny only at its commit. Each change of a grant is a gap in the change feed, after which the key is fetched again.
+
+A mount addresses files by inode, which needs the list right, so it can use no other right without that one.
 """
 
 import threading
@@ -21,10 +23,11 @@ from dfs.mount.status import GONE
 from dfs.net.grants import Grants, KeyGrant
 from dfs.net.messages import KeyRecord, KeyRights
 from dfs.net.parts import FileStatus
-from dfs.paths import ROOT
+from dfs.paths import ROOT, join
 from dfs.system.waits import Event
 
 POLL_S: Final = 1.0  # after a failure, and on a kernel without support for the change feed
+_LIST: Final = int(KeyRights.LIST)
 
 
 def with_key(info: MountNote, client: MountClient, key: KeyRecord) -> MountNote:
@@ -50,16 +53,18 @@ class MountGrants:
         self._use(info)
 
     def _use(self, info: MountNote) -> None:
-        rights = KeyRights.APPEND if info.is_append_only else KeyRights.APPEND | KeyRights.WRITE
+        rights = ~KeyRights.WRITE if info.is_append_only else ~KeyRights(0)
         self._info, self.owners = info, info.owners or OwnerMap()
         self._grants = Grants(info.grants or [KeyGrant(ROOT, int(rights))], shows_ancestors=False)
+        self._lists_all = bool(self._grants.least_rights() & KeyRights.LIST)
 
     def has(self, node: Node, right: KeyRights) -> bool:
-        """Return whether the key seems to have a right on a node, under one of its cached names."""
+        """Return whether the key seems to have rights on a node, under one of its cached names."""
         if not self.has_key:
             return True
         grants, path = self._grants, node.cached_path()
-        if (grants.rights_at(path) if path else grants.rights) & right:  # a file handle has no path
+        held = grants.rights_at(path) if path else grants.rights  # a file handle has no path
+        if held & _LIST and held & int(right) == right:
             return True
         return any(self.has(parent, right) for parent, _ in node.aliases)
 
@@ -68,7 +73,19 @@ class MountGrants:
         if not self.has(node, right):
             self.refresh()
             if not self.has(node, right):
-                raise AccessDenied(f"the access key lacks the {right.names[0]} right on {node.shown_path!r}")
+                raise AccessDenied(f"a mount needs the rights list and {right.names[0]} on {node.shown_path!r}")
+
+    def require_listed(self, directory: Node, name: str) -> None:
+        """Refuse an entry of a grant without the list right. A new file could be created there, but never written."""
+        if not self._lists_all and self._is_unlisted(directory, name):
+            self.refresh()
+            if self._is_unlisted(directory, name):
+                raise AccessDenied(f"a mount needs the list right on {directory.shown_path!r}")
+
+    def _is_unlisted(self, directory: Node, name: str) -> bool:
+        grants, path = self._grants, directory.cached_path()
+        held = grants.rights_at(path) if path else 0
+        return bool(held) and not held & _LIST and not grants.below(join(path, name))
 
     def refresh(self) -> None:
         """Fetch the key, if the mount has one."""

@@ -335,6 +335,7 @@ class Names:
         `resolver` is the request of a path resolution, which may have reached `parent` through stale dentries.
         """
         check_length(name)
+        self.grants.require_listed(parent, name)
         is_listed = not (is_fresh or name == paths.SNAPSHOTS or parent.is_in_trash)
         listing = self._listing(parent, name) if is_listed else None
         if listing is not None and listing.covers(name):
@@ -445,6 +446,7 @@ class Names:
         check_length(name)
         if name == paths.SNAPSHOTS:
             raise os_error(errno.EPERM)
+        self.grants.require_listed(directory, name)
         self.stale_paths.check_new_entry(caller, directory, name)
 
     def new_attributes(self, header: k.Header, parent: Node, mode: int, umask: int) -> NewAttributes:

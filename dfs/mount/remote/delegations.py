@@ -116,9 +116,16 @@ class DelegatingHolder:
     Thread-safe. The lock order is `_renewal`, a delegation's `mutex`, a file's commit lock, `_lock`.
     """
 
-    def __init__(self, client: MountClient, handover: HandoverState, files: DirtyFiles) -> None:
+    def __init__(
+        self,
+        client: MountClient,
+        handover: HandoverState,
+        files: DirtyFiles,
+        may_delegate: Callable[[int], bool] = lambda _: True,
+    ) -> None:
+        """`may_delegate` says whether the access key has the rights for the delegation of an inode."""
         self._calls, self._holder = client.delegations, client.lock_holder
-        self._handover, self._files = handover, files
+        self._handover, self._files, self._may_delegate = handover, files, may_delegate
         self._lock = threading.Lock()
         self._renewal = threading.Lock()  # held while a delegation is acquired or the delegate's ID is replaced
         self._delegations: dict[LockKey, _Delegation] = {}
@@ -361,6 +368,7 @@ class DelegatingHolder:
             and usage.unlocks >= UNLOCKS_MIN
             and now_s - usage.unlocked_s < KEEP_S
             and now_s - usage.contended_s >= BACKOFF_S
+            and self._may_delegate(key.inode)
             and key.inode < SNAPSHOT_INODES
             and not self._holder.may_have_any(*key)
         )

@@ -76,10 +76,16 @@ class Router(Interceptor):
         self._is_acquiring = False
 
     def enable(
-        self, sender: Sender, nodes: Nodes, journal: CallJournal, credentials: Credentials, memory_size: int
+        self,
+        sender: Sender,
+        nodes: Nodes,
+        journal: CallJournal,
+        credentials: Credentials,
+        memory_size: int,
+        may_delegate: Callable[[Node], bool],
     ) -> None:
         self.sender, self._nodes, self._journal, self._credentials = sender, nodes, journal, credentials
-        self._memory_size = memory_size
+        self._memory_size, self._may_delegate = memory_size, may_delegate
         self._direct_ended = Condition(sender.lock)  # `sender.changed` would wake the sending thread too
         self.is_enabled, self.file_size_max = True, min(MOUNT_PACKED_SIZE_MAX, sender.batches.pack_size)
         sender.resume()
@@ -240,7 +246,8 @@ class Router(Interceptor):
             is_climbing = isinstance(message, m.RemoveDirectory) and self._displaces_subtree(message)  # as by `rm -r`
             if is_climbing and directory is not self._nodes.root:
                 self._activity.expect(directory.inode, time.monotonic())
-            if self._is_acquiring or not self._activity.count(directory.inode, time.monotonic()):
+            is_due = not self._is_acquiring and self._activity.count(directory.inode, time.monotonic())
+            if not (is_due and self._may_delegate(directory)):
                 return
             self._is_acquiring = True
         try:

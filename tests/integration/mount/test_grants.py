@@ -10,6 +10,9 @@ import pytest
 from dfs.client import ClusterAccess
 from dfs.master.state.commands import RevokeDirectories
 from dfs.mount.fuse import protocol as k
+from dfs.mount.remote.delegations import UNLOCKS_MIN
+from dfs.net import messages as m
+from dfs.net.parts import LOCK_END, FileLock
 from dfs.testing.cluster import WAIT_S, wait_until
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.mount.daemon import Server
@@ -77,7 +80,40 @@ def test_each_grant_has_its_own_rights_also_in_the_next_daemon(admin, key):
     assert [admin.read_file(f"{it}/file")[1] for it in (key.home, key.project)] == [b"new", b"older"]
 
 
-@pytest.mark.parametrize("rights", ["", "read,list"])
+def test_a_grant_without_the_list_right_is_closed_and_gets_no_empty_file(admin, key):
+    admin.keys.grant(key.name, key.project, "read,write")
+    admin.keys.grant(key.name, inner := f"{key.project}/way/inner", ALL)
+    mount = Server(key)
+    try:
+        for request in k.Lookup("file"), k.Create("file", os.O_WRONLY, 0o100644, 0):
+            assert errno_of(mount, request, resolve(mount, key.project[1:])) == errno.EACCES
+        close(mount, written(mount, inner, "file", LARGE))
+    finally:
+        mount.end()
+    assert [it.path for it in admin.list(key.project)] == ["way"]
+
+
+def test_no_delegation_is_requested_without_its_rights(admin, key):
+    """The audit log would show each request as a denial."""
+    admin.put(b"", f"{key.project}/file")
+    admin.keys.grant(key.name, key.home, "read,list,append")
+    admin.keys.grant(key.name, key.project, "read,list")
+    mount, sent = Server(key, is_async=True), set()
+    send = mount.client.tap.send
+    mount.client.tap.send = lambda message, deadline: sent.add(type(message)) or send(message, deadline)
+    try:
+        close(mount, written(mount, key.home, "file", b"data"))
+        inode = mount.filesystem._nodes[resolve(mount, f"{key.project[1:]}/file")].inode
+        for _ in range(UNLOCKS_MIN + 1):
+            mount.filesystem._holder.take(lock := FileLock(inode, 1, True, False, 0, LOCK_END))
+            mount.filesystem._holder.give_up(lock)
+    finally:
+        mount.end()
+    assert m.LockFile in sent
+    assert sent.isdisjoint({m.AcquireDirectory, m.AcquireDelegation})
+
+
+@pytest.mark.parametrize("rights", ["", "read,list", "read,write"])
 def test_accepted_data_waits_for_the_return_of_its_grant(admin, key, rights, monkeypatch):
     monkeypatch.setattr("dfs.mount.write_back.activity.ACQUIRE_AFTER_CHANGES", 1000)
     mount = Server(key, is_async=True)
