@@ -108,10 +108,13 @@ class Cli:
 
     def trees(self, path: str) -> list[str]:
         """Return `path`, or if it only leads to grants of the access key, those that exist and have the list right."""
-        if self.find_key_file() is None or (grants := self.namespace.grants()).rights_at(path):
+        grants = None if self.find_key_file() is None else self.namespace.grants()
+        if grants is None or grants.rights_at(path) or not grants.is_ancestor(path):
             return [path]
-        found = []
-        for root in grants.roots(KeyRights.LIST, below=path) if grants.is_ancestor(path) else ():
+        listed, found = grants.roots(KeyRights.LIST, below=path), []
+        for root in sorted({*grants.roots(below=path)}.difference(listed)):
+            self.warn_once(f"{paths.shown(root)} is omitted, because the access key lacks the list right there")
+        for root in listed:
             with suppress(AccessDenied):  # the directory does not exist
                 found.append(self.namespace.stat(root).path)
         return found or [path]

@@ -136,9 +136,7 @@ class Buckets:
 
     def _bucket(self, call: Call) -> FileStatus:
         path, key = call.client.stat(call.path).path, call.session.current_key()
-        status = bucket_status(
-            self._node, path
-        )  # a symbolic link on the way can lead to where the key has other rights
+        status = bucket_status(self._node, path)  # a symbolic link can lead to where the key has other rights
         if key is not None and not may_configure(key, status.path):
             message = "the settings of a bucket need the rights read, list and write on the whole bucket"
             raise WebError(403, "access_denied", message)

@@ -56,7 +56,7 @@ def emptiness_test(cli: Cli) -> Callable[[str, FileStatus], bool]:
     names = cache(lambda: {paths.basename(root.path) for root in roots_below(cli, cli.top)})
 
     def is_empty(path: str, status: FileStatus) -> bool:
-        if status.directory_count and paths.basename(path) in names():
+        if status.directory_count and not cli.stale_s and paths.basename(path) in names():
             return next(cli.client.list(path, limit=1), None) is None
         return not (status.size or status.file_count or status.directory_count)
 

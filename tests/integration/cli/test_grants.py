@@ -31,14 +31,14 @@ class User:
     def __init__(self, folder):
         self.folder, self.environ = folder, {"DFS_SETTINGS": str(folder / "metadata.json")}
 
-    def __call__(self, line, code=0):
+    def __call__(self, line, code=0, *, is_noted=False):
         context = Cli(environ=self.environ)
         with chdir(self.folder):
             result = CliRunner().invoke(cli, shlex.split(line), obj=context, catch_exceptions=False)
         context.close()
         assert result.exit_code == code, (line, result.output)
         assert "hidden" in line or "hidden" not in result.output
-        return result.stderr if code else result.stdout
+        return result.stderr if code or is_noted else result.stdout
 
     def paths(self, line, field="path"):
         return [entry[field] for entry in json.loads(self(f"{line} --json"))]
@@ -129,6 +129,7 @@ def test_a_grant_without_the_list_right_affects_only_itself(admin, ada):
     (ada.folder / "up/f").write_text("new")
     assert "/p/drop" in ada("sync -a dfs:/ synced", 1)
     assert len([*(ada.folder / "synced").rglob("f")]) == 3
+    assert "'/p/drop' is omitted" in ada("fsck", is_noted=True)
     admin.run("dfs key grant ada /p/log --rights list,append")
     ada("sync -a up dfs:/p/log")
     assert ada.paths("ls /*/a*/*/f") == [*FILES[:2]]

@@ -3,10 +3,14 @@
 import io
 import time
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
+from dfs.cli.context import Cli
+from dfs.cli.group import cli
 from dfs.errors import InvalidArgument, NoQuorum, NotFound
 from dfs.testing.cluster import ClusterUnderTest, wait_until
 
@@ -20,9 +24,10 @@ def cluster(tmp_path: Path) -> Iterator[ClusterUnderTest]:
         yield running
 
 
-def test_single_master_serves_stale_reads_until_the_bound_expires(cluster: ClusterUnderTest) -> None:
+def test_single_master_serves_stale_reads_until_the_bound_expires(cluster: ClusterUnderTest, tmp_path: Path) -> None:
     with cluster.client() as client:
         client.put(io.BytesIO(CONTENT), "/d/file", parents=True)
+        client.keys.key_file(client.keys.create("reader", "/", "read,list")).write(key_file := tmp_path / "key")
         leader = cluster.leader()
         left = next(name for name in ("m1", "m2", "m3") if name != leader)
 
@@ -44,6 +49,10 @@ def test_single_master_serves_stale_reads_until_the_bound_expires(cluster: Clust
     for arguments in (["ls", "/d"], ["stat", "/d/file"], ["cat", "/d/file"], ["find", "/"], ["tree", "/"], ["du", "/"]):
         done = cluster.run_cli(*arguments, "--stale", "3600")
         assert done.returncode == 0, done.stderr
+    environ = {"DFS_KEY_FILE": str(key_file), "DFS_SETTINGS": str(tmp_path / "metadata.json")}
+    with closing(Cli(environ=environ)) as context:
+        found = CliRunner().invoke(cli, ["--timeout", "5", "find", "/", "-empty", "--stale", "3600"], obj=context)
+    assert found.exit_code == 0, found.output
     wait_until(lambda: time.monotonic() - killed_s > 0.5, 30, "the bound elapses")
     with cluster.client(stale_s=0.5, timeout_s=5) as client, pytest.raises(NoQuorum):
         client.stat("/d/file")
