@@ -19,7 +19,8 @@ from dfs.client.object_metadata.record import Metadata
 from dfs.rules.upload_names import upload_name
 from dfs.s3 import uploads
 from dfs.testing.cluster import ClusterUnderTest, wait_until
-from tests.support.frontends.s3 import error_code, new_credentials, running_gateway
+from tests.support.frontends.s3 import Credentials, error_code, new_credentials, running_gateway
+from tests.support.models.grants import DIRECTORIES, OWNER, RIGHTS, Person
 
 pytestmark = pytest.mark.long
 MIB = 1024 * 1024
@@ -219,35 +220,9 @@ def test_rclone_makes_a_backup_that_it_cannot_destroy(gateway, client, bucket, k
 
 # --- several grants
 
-OWNER = "read,list,write"
-DIRECTORIES = ("p", "p/a", "p/a/x", "p/a/y", "p/ab", "p/c", "q", "q/a", "r")
-RIGHTS = ("read", "list", "append", "write", "read,list", "read,list,append", OWNER, OWNER)
 
-
-class Person:
-    """An access key, and a naive model of its grants. Paths start with the bucket."""
-
-    def __init__(self, client, path, rights):
-        self.client, self.name, self.grants = client, f"key-{next(_numbers)}", {}
-        self.credentials = new_credentials(client, self.name, f"/{path}", rights)
-        self.grant(path, rights)
-
-    def grant(self, path, rights):
-        self.client.keys.grant(self.name, f"/{path}", rights)
-        self.grants[path] = {*rights.split(","), *(["append"] if "write" in rights else [])}
-
-    def remove(self, path):
-        self.client.keys.remove_grant(self.name, f"/{path}")
-        del self.grants[path]
-
-    def rights(self, path):
-        return {right for root, rights in self.grants.items() if f"{path}/".startswith(f"{root}/") for right in rights}
-
-    def below(self, path):
-        return [root for root in self.grants if root.startswith(f"{path}/")]
-
-    def sees(self, path):
-        return bool(self.rights(path) or self.below(path))
+def credentials_of(person):
+    return Credentials(person.key_file.key.id.hex().upper(), person.key_file.key.secret.hex())
 
 
 def named(path):
@@ -285,13 +260,9 @@ def check_listings(s3, person, directory, directories):
     page = allowed(s3.list_object_versions, Bucket=bucket, Prefix=prefix)
     assert (page and [it["Key"] for it in page["Versions"]]) == (files if may_list else None)
     page = allowed(s3.list_objects_v2, Bucket=bucket, Prefix=prefix, Delimiter="/")
-    assert bool(page) == bool(may_list or person.below(directory))
+    children = person.subdirectories(directory, directories)
+    assert bool(page) == (children is not None)
     if page:
-        children = [
-            it
-            for it in inside
-            if it.rpartition("/")[0] == directory and (may_list or it in person.grants or person.below(it))
-        ]
         assert [f"{bucket}/{it['Prefix']}" for it in page.get("CommonPrefixes", ())] == [f"{it}/" for it in children]
         assert [it["Key"] for it in page.get("Contents", ())] == [f"{prefix}f"] * may_list
 
@@ -322,12 +293,9 @@ def test_random_grants_match_a_naive_model(gateway, client, seed):
         client.put(b"old", f"/{directory}/f")
     buckets = [it for it in directories if "/" not in it]
     person = Person(client, rand.choice(directories), rand.choice(RIGHTS))
-    with gateway.boto3(person.credentials) as s3:
+    with gateway.boto3(credentials_of(person)) as s3:
         for _ in range(6):
-            for path in rand.sample(directories, 2):
-                person.grant(path, rand.choice(RIGHTS))
-            for path in rand.sample(sorted(person.grants), max(0, len(person.grants) - rand.randint(2, 4))):
-                person.remove(path)
+            person.change_grants(rand, directories)
             begun = []
             for directory in rand.sample(directories, len(directories)):
                 if upload := check_objects(s3, person, directory, rand.choice([*person.grants, *buckets[:1]])):
@@ -358,7 +326,7 @@ def test_random_grants_match_a_naive_model(gateway, client, seed):
 
 def test_an_upload_outlasts_other_grants_and_is_never_left_behind(gateway, client, bucket, key_with):
     person = Person(client, bucket, OWNER)
-    with gateway.boto3(person.credentials) as s3:
+    with gateway.boto3(credentials_of(person)) as s3:
         outer = begin(s3, bucket, "a/outer")
         for name in "abc":
             person.grant(f"{bucket}/{name}", "list,append")
@@ -382,7 +350,7 @@ def test_a_deny_and_the_govern_right_apply_per_grant(gateway, client, bucket, ke
     person = Person(client, f"{bucket}-home", f"{OWNER},govern")
     deny = {"Effect": "Deny", "Principal": "*", "Action": ["s3:GetObject", "s3:DeleteBucketPolicy"]}
     policy = json.dumps({"Statement": [deny | {"Resource": [f"arn:aws:s3:::{bucket}", f"arn:aws:s3:::{bucket}/*"]}]})
-    with gateway.boto3(key_with(OWNER)) as owner, gateway.boto3(person.credentials) as s3:
+    with gateway.boto3(key_with(OWNER)) as owner, gateway.boto3(credentials_of(person)) as s3:
         owner.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
         owner.put_object_lock_configuration(Bucket=bucket, ObjectLockConfiguration={"ObjectLockEnabled": "Enabled"})
         locked = {"ObjectLockMode": "GOVERNANCE", "ObjectLockRetainUntilDate": "2099-01-01"}
@@ -410,7 +378,7 @@ def test_public_and_presigned_requests_do_not_reach_other_grants(gateway, client
     client.put(b"private", f"/{home}/f")
     client.symlink(f"/{home}", f"/{bucket}/link")
     copy = {"x-amz-copy-source": f"{home}/f"}
-    with gateway.boto3(person.credentials) as s3:
+    with gateway.boto3(credentials_of(person)) as s3:
         s3.put_bucket_policy(Bucket=bucket, Policy=public_policy(bucket))
         url = s3.generate_presigned_url("put_object", {"Bucket": bucket, "Key": "f"}).removeprefix(gateway.url)
     for target in (url, f"/{bucket}/f"):
@@ -430,7 +398,7 @@ def test_a_lost_grant_ends_its_transfers_and_no_others(gateway, client, bucket, 
     person.grant(kept, OWNER)
     client.put(bytes(size), f"/{bucket}/old")
     client.copy(f"/{bucket}/old", f"/{kept}/old")
-    with gateway.boto3(person.credentials) as s3, ExitStack() as stack:
+    with gateway.boto3(credentials_of(person)) as s3, ExitStack() as stack:
 
         def target(operation, name, key):
             url = s3.generate_presigned_url(operation, {"Bucket": name, "Key": key})
