@@ -164,5 +164,5 @@ def test_a_removed_grant_fails_no_deferred_change_of_another(cluster, admin, key
     finally:
         mount.end()
     assert [admin.read_file(f"{key.project}/{name}")[1] for name in ("file", "later")] == [LARGE] * 2
-    saved = [entry.size for entry in admin.list_trash() if entry.path.startswith(f"/{key.name}/")]
+    saved = [entry.size for entry in admin.list_trash() if entry.path.startswith("/unnamed.rejected-")]
     assert (saved, admin.exists(f"{gone}/file")) == (([len(LARGE)], False) if is_cut_off else ([], True))

@@ -113,7 +113,7 @@ def test_every_node_key_is_documented_with_its_default() -> None:
 def test_every_user_setting_is_documented_with_its_default() -> None:
     defaults = Settings()
     shown = rows("Your settings")
-    assert sorted(shown) == sorted(set(KEYS) - {"sessions"})  # internal to `dfs cd`
+    assert sorted(shown) == sorted(set(KEYS) - {"sessions", "cwd_key"})  # internal to `dfs cd`
     for key, cells in shown.items():
         default = getattr(defaults, key)
         assert cells[0] == (str(default) if type(default) in (str, int) else WRITTEN[default]), key
