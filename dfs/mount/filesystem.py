@@ -143,7 +143,7 @@ class Filesystem:
             has_direct_writes=k.Feature.DIRECT_IO_ALLOW_MMAP in features,
         )
         # This comes before any commit, which may need its token.
-        self._holder = DelegatingHolder(client, handover, self._files, self._may_delegate_locks)
+        self._holder = DelegatingHolder(client, handover, self._files, self._may_lock, self._grants.refresh)
         self._unanswered = self._restore_handles(handover)
         self._lease = OpenFileLease(client, handover.lease_id(), self._open_nodes, self._nodes.unlinked)
         self._lease.start(is_renewed=inherited is None)
@@ -151,7 +151,7 @@ class Filesystem:
             if inherited is None:  # a successor does not wait for the cluster
                 self._feed.subscribe()
             self._feed.start()
-        self._grants.start(self._feed.invalidate_all, has_feed=k.Feature.HAS_EXPIRE_ONLY in features)
+        self._grants.start(self._follow_grants, has_feed=k.Feature.HAS_EXPIRE_ONLY in features)
         self._evictor = Evictor(self._nodes, notify, cached_inodes)
         io = FileIo(client, self._nodes, names, self._files, handover)
         attributes = AttributeRequests(
@@ -189,9 +189,13 @@ class Filesystem:
         may_delegate = partial(self._grants.has, right=KeyRights.READ | KeyRights.WRITE)
         self._write_back.enable(sender, self._nodes, handover.calls, credentials, memory_size, may_delegate)
 
-    def _may_delegate_locks(self, inode: int) -> bool:
-        node = self._nodes.by_number(inode)
-        return node is None or self._grants.has(node, KeyRights.READ | KeyRights.APPEND)
+    def _may_lock(self, inode: int, is_exclusive: bool) -> bool:
+        rights = KeyRights.READ | KeyRights.APPEND if is_exclusive else KeyRights.READ
+        return (node := self._nodes.by_number(inode)) is None or self._grants.has(node, rights)
+
+    def _follow_grants(self) -> None:
+        self._holder.follow_grants()
+        self._feed.invalidate_all()
 
     def _wrapped(self, handlers: dict[type[k.Body], Handler]) -> dict[type[k.Body], Handler]:
         """Add the caller's UID, fencing, revealing, the lease of unlinked files and the reports of rejected changes."""

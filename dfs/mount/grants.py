@@ -96,11 +96,11 @@ class MountGrants:
         with self._lock:
             if asked_s < self._asked_s or self._is_closed:
                 return
-            self._key, self._asked_s = key, asked_s
             if info != self._info:
                 self._handover.save_mount_info(info)
                 self._use(info)
                 self._on_change()
+            self._key, self._asked_s = key, asked_s  # last, so that a concurrent call waits for `on_change`
 
     def expire(self) -> None:
         """Fetch the key in the background."""

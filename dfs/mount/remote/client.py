@@ -109,7 +109,7 @@ class MountClient:
             # The UID is recorded with the call, so a replay keeps it.
             CallerUid(),
             # The token is recorded with the call, so a replay is fenced by the lock under which it was first sent.
-            FencingToken(lambda: self.delegations.fence(), journal),  # noqa: PLW0108 - it is assigned later
+            FencingToken(lambda: self.delegations, journal),  # it is assigned later
             # A replayed call ends here if its reply is recorded. Otherwise the recorded message goes on in its place.
             journal or Interceptor(),
             # It sees the token that was really sent, and no recorded rejection that has already been handled.

@@ -22,19 +22,26 @@ _UNFENCED: Final = (m.LockFile, m.UnlockFile, m.KeepLocks, m.AcquireDelegation, 
 class FencingToken(Interceptor):
     """Adds the token that `fence` returns, if any, to each mutation that can change a file."""
 
-    def __init__(self, fence: Callable[[], bytes], journal: CallJournal | None) -> None:
-        self._fence, self._journal = fence, journal
+    def __init__(self, calls: Callable[[], DelegationCalls], journal: CallJournal | None) -> None:
+        self._calls, self._journal = calls, journal
+
+    def _fence(self) -> bytes:
+        return self._calls().fence()
 
     def wrap_change(self, change: Mutate) -> Mutate:
-        """Repeat a rejected mutation if its locks have a new token. The loss of any other lock ends the old one."""
+        """Repeat a rejected mutation if its locks have a new token. The loss of any other lock ends the old one.
+
+        It needs no token any more only if a change of grants is the cause. Otherwise its lost lock was just released.
+        """
 
         def repeated[T: m.Message](build: Callable[[CallId], m.Mutation], reply: type[T], deadline: Deadline) -> T:
-            token = self._fence()
+            grant_changes, token = self._calls().grant_changes, self._fence()
             try:
                 return change(build, reply, deadline)
             except Fenced:
                 is_replay = self._journal is not None and self._journal.has_recorded(build(NO_CALL))
-                if not is_replay and self._fence() in (b"", token):
+                failing = (b"", token) if self._calls().grant_changes == grant_changes else (token,)
+                if not is_replay and self._fence() in failing:
                     raise
             return change(build, reply, deadline)
 
@@ -74,6 +81,7 @@ class DelegationCalls(Caller):
         super().__init__(masters, calls, timeout_s)
         self._holder, self._journal = holder, journal
         self.fence: Callable[[], bytes] = lambda: b""
+        self.grant_changes = 0  # how often `fence` has followed new grants
         self.on_fenced: Callable[[bytes], None] = lambda _delegate: None
 
     def acquire(self, delegate: bytes, delegation: m.Delegation, *, is_new: bool) -> None:

@@ -121,11 +121,16 @@ class DelegatingHolder:
         client: MountClient,
         handover: HandoverState,
         files: DirtyFiles,
-        may_delegate: Callable[[int], bool] = lambda _: True,
+        may_lock: Callable[[int, bool], bool] = lambda _inode, _is_exclusive: True,
+        fetch_grants: Callable[[], None] = lambda: None,
     ) -> None:
-        """`may_delegate` says whether the access key has the rights for the delegation of an inode."""
+        """`may_lock` says whether the access key has the rights for a shared or an exclusive lock on an inode.
+
+        `fetch_grants` calls `follow_grants` if they have changed.
+        """
+        self._fetch_grants = fetch_grants
         self._calls, self._holder = client.delegations, client.lock_holder
-        self._handover, self._files, self._may_delegate = handover, files, may_delegate
+        self._handover, self._files, self._may_lock = handover, files, may_lock
         self._lock = threading.Lock()
         self._renewal = threading.Lock()  # held while a delegation is acquired or the delegate's ID is replaced
         self._delegations: dict[LockKey, _Delegation] = {}
@@ -368,7 +373,7 @@ class DelegatingHolder:
             and usage.unlocks >= UNLOCKS_MIN
             and now_s - usage.unlocked_s < KEEP_S
             and now_s - usage.contended_s >= BACKOFF_S
-            and self._may_delegate(key.inode)
+            and self._may_lock(key.inode, True)
             and key.inode < SNAPSHOT_INODES
             and not self._holder.may_have_any(*key)
         )
@@ -447,6 +452,14 @@ class DelegatingHolder:
             return ordinary
         return delegated.delegate + ordinary
 
+    def follow_grants(self) -> None:
+        """Stop fencing the sessions of the locks that have ended with a grant."""
+        for held in tuple(self._delegations.values()):
+            if not self._may_lock(held.key.inode, True):
+                held.sessions = Sessions()
+        self._ordinary.detach(self._may_lock)  # second, because a return moves locks there
+        self._calls.grant_changes += 1
+
     def _discard(self, lost: list[Scope]) -> None:
         error = errors.Fenced("the changes were discarded, because a lock on this mount was lost")
         self._files.discard_dirty(lost, error)
@@ -457,6 +470,8 @@ class DelegatingHolder:
         with self._lock:
             self._is_lost |= token == self._delegate
         if current_change.get() is not None:
+            with suppress(errors.DfsError):
+                self._fetch_grants()
             self._await_salvage()
 
     def _await_salvage(self) -> None:

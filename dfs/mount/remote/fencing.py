@@ -8,6 +8,9 @@ Fencing only the locked file would leave SQLite's journal unprotected, and fenci
 data of programs that hold no lock. A process outside the daemon's PID namespace belongs to every session. The library's
 changes are not fenced, because it cannot tell which calls a lock protects. A lost lock is not reclaimed even if its
 file is unchanged, because a lock file protects other files.
+
+A lock that ends with a grant of the access key protects only its own file from then on. The masters deny all changes in
+that grant anyway, and the session's work in other grants must continue.
 """
 
 import os
@@ -190,6 +193,14 @@ class OrdinaryLocks(HolderListener):
         with self._lock:
             if self._files.get(key) is found and not found.locks:
                 self._set(key, found, ())
+
+    def detach(self, is_permitted: Callable[[int, bool], bool]) -> None:
+        """Stop fencing the sessions of the locks that are not permitted, by inode and exclusiveness."""
+        with self._lock:
+            for key, found in self._files.items():
+                if not all(is_permitted(key.inode, lock.is_exclusive) for lock in found.locks):
+                    found.scope = Scope(key.inode, Sessions())
+                    self._set(key, found, found.locks)
 
     def _entry(self, key: LockKey) -> _Locked:
         """The caller holds `_lock`."""

@@ -296,6 +296,42 @@ def test_a_mount_keeps_the_locks_of_other_grants(cluster: ClusterUnderTest, home
         user.shell(f"flock m{user.root}/lock touch m{user.root}/next")
 
 
+LOGGER = """
+import sys
+log = open(sys.argv[3], "ab", buffering=0)
+log.write(b"before ")
+"""
+LOGGER += (
+    LOCKER.partition("input()")[0]
+    + """input()
+log.write(b"during ")
+os.fsync(log.fileno())
+log.write(b"after")
+try:
+    os.close(file)
+except OSError:
+    pass
+log.close()
+"""
+)
+
+
+@pytest.mark.parametrize("turns", [0, 10], ids=["ordinary", "delegated"])
+def test_a_lock_in_a_removed_grant_discards_no_write_elsewhere(
+    cluster: ClusterUnderTest, home: Path, turns: int
+) -> None:
+    user, project = User(cluster, home, name := f"logger{turns}"), f"/teams/logged{turns}"
+    with cluster.client() as admin:
+        admin.keys.grant(name, project, ALL_RIGHTS)
+        user.dfs("--key-file", str(user.key_file), "mount", "--path", "/", "-o", f"log={home}/m.log", f"{home}/m")
+        command = [sys.executable, "-c", LOGGER, f"{home}/m{project}/lock", str(turns), f"{home}/m{user.root}/log"]
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True) as logger:
+            assert logger.stdout.readline() == b"\n"
+            admin.keys.remove_grant(name, project)
+            logger.communicate(b"\n", TIMEOUT_S)
+        assert (logger.returncode, admin.read_file(f"{user.root}/log")[1]) == (0, b"before during after")
+
+
 # Only root may open /dev/fuse on some machines. So root mounts for all users, and takes the IDs of one for its own.
 AS_LOCAL_USER = """
 import types
