@@ -7,7 +7,7 @@ import statistics
 import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
@@ -32,8 +32,8 @@ RIGHTS: Final = "read,list,write"
 type Job = Callable[[], object]
 
 
-def compared(base: Job, other: Job, calls: int, rounds: int) -> list[str]:
-    """Return the time of one call of each job, and the speed of the other relative to the base."""
+def compared(jobs: Sequence[Job], calls: int, rounds: int) -> list[str]:
+    """Return the time of one call of each of two jobs, and the speed of the second relative to the first."""
 
     def timed_ms(job: Job) -> float:
         began_s = time.perf_counter()
@@ -41,7 +41,7 @@ def compared(base: Job, other: Job, calls: int, rounds: int) -> list[str]:
             job()
         return 1000 * (time.perf_counter() - began_s) / calls
 
-    _, *pairs = ((timed_ms(base), timed_ms(other)) for _ in range(rounds + 1))
+    _, *pairs = ([timed_ms(job) for job in jobs] for _ in range(rounds + 1))
     times = (f"{statistics.median(each):,.2f} ms" for each in zip(*pairs, strict=True))
     return [*times, f"{statistics.median(first / second for first, second in pairs):.2f}"]
 
@@ -71,12 +71,14 @@ def measure(directory: Path, file_count: int) -> str:
             stats.append(partial(stack.enter_context(admin.as_key(key)).stat, "/bucket0/small"))
             gets.append(partial(download, bucket))
         rows = [
-            [f"`stat` with 1 and {GRANTS} grants", *compared(*stats, calls=100, rounds=50)],
-            [f"S3 GET of 1 KiB with 1 and {GRANTS} grants", *compared(*gets, calls=50, rounds=50)],
+            [f"`stat` with 1 and {GRANTS} grants", *compared(stats, calls=100, rounds=50)],
+            [f"S3 GET of 1 KiB with 1 and {GRANTS} grants", *compared(gets, calls=50, rounds=50)],
         ]
         admin.put_many({f"/tree/{number // 500}/{number}": b"x" for number in range(file_count)}, parents=True)
         find, usage = partial(run, cluster, "find", "/tree"), partial(run, cluster, "du", "--by-owner", "/tree")
-        rows.append([f"`find` and `du --by-owner` of {file_count:,} files", *compared(find, usage, calls=1, rounds=5)])
+        rows.append(
+            [f"`find` and `du --by-owner` of {file_count:,} files", *compared([find, usage], calls=1, rounds=5)]
+        )
     return table(["Job", "First", "Second", "Relative speed"], rows)
 
 
