@@ -395,7 +395,9 @@ def test_one_mount_has_all_directories_of_a_person(cluster: ClusterUnderTest, ho
         wait_until(lambda: run("cat $P/later/d/file").stdout == "data", WAIT_S, "the new grant is usable")
         assert os.strerror(errno.EACCES) in run("echo more >> $P/later/d/file").stderr
         admin.keys.remove_grant(name, f"{top}/mapped")
-        wait_until(lambda: run("test -e $P/mapped").returncode, 20, "the grant disappears before its dentry expires")
+        wait_until(
+            lambda: run("test -e $P/mapped").returncode, WAIT_S, "the grant disappears before its dentry expires"
+        )
         assert shell("echo more >> $H/moved/file; ls $P") == "later\nmember\n"
         user.dfs("umount", f"{public}/m")
 
