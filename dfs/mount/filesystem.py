@@ -142,8 +142,9 @@ class Filesystem:
             pods=pods,
             has_direct_writes=k.Feature.DIRECT_IO_ALLOW_MMAP in features,
         )
+        self._delegation_calls = client.delegations
         # This comes before any commit, which may need its token.
-        self._holder = DelegatingHolder(client, handover, self._files, self._may_lock, self._grants.refresh)
+        self._holder = DelegatingHolder(client, handover, self._files, self._may_write, self._grants.refresh)
         self._unanswered = self._restore_handles(handover)
         self._lease = OpenFileLease(client, handover.lease_id(), self._open_nodes, self._nodes.unlinked)
         self._lease.start(is_renewed=inherited is None)
@@ -189,12 +190,12 @@ class Filesystem:
         may_delegate = partial(self._grants.has, right=KeyRights.READ | KeyRights.WRITE)
         self._write_back.enable(sender, self._nodes, handover.calls, credentials, memory_size, may_delegate)
 
-    def _may_lock(self, inode: int, is_exclusive: bool) -> bool:
-        rights = KeyRights.READ | KeyRights.APPEND if is_exclusive else KeyRights.READ
-        return (node := self._nodes.by_number(inode)) is None or self._grants.has(node, rights)
+    def _may_write(self, inode: int) -> bool:
+        node = self._nodes.by_number(inode)
+        return node is None or self._grants.has(node, KeyRights.READ | KeyRights.APPEND)
 
     def _follow_grants(self) -> None:
-        self._holder.follow_grants()
+        self._delegation_calls.grant_changes += 1
         self._feed.invalidate_all()
 
     def _wrapped(self, handlers: dict[type[k.Body], Handler]) -> dict[type[k.Body], Handler]:

@@ -188,7 +188,7 @@ def key_grant(
     key = keys.remove_grant(name, path) if rights is None else keys.grant(name, path, rights, groups=groups)
     if remove and (outer := key.grants.root_of(path)):
         cli.warn_once(f"the grant for {output.display(outer)} still covers {output.display(path)}")
-    if not remove and _is_shut_out(key, cli.client.stat(path)):
+    if not remove and key.owner and _is_shut_out(key, cli.client.stat(path)):
         cli.warn_once(
             f"the owner and mode of {output.display(path)} deny these rights on a mount; share the directory with "
             "`dfs chown :GROUP` and `dfs chmod 2770`, and grant it with --group GROUP"

@@ -45,7 +45,7 @@ from dfs.mount.handover.records import Record
 from dfs.mount.handover.state import HandleNote, HandoverState, RecoveredFile
 from dfs.mount.remote.client import MountClient, status_of
 from dfs.mount.remote.drafts import Draft
-from dfs.mount.remote.fencing import Scope, session_of
+from dfs.mount.remote.fencing import Protects, Scope, session_of
 from dfs.mount.status import GONE, NO_REVISION, GrowingStatus, Revision, revision_of
 from dfs.mount.truncation.layout import Layout
 from dfs.net.messages import KeyRights
@@ -656,14 +656,14 @@ class OpenFiles:
         content = None if node is None else self._contents.get(node)
         return [] if content is None else [content]
 
-    def discard_dirty(self, lost: list[Scope], error: errors.DfsError) -> None:
+    def discard_dirty(self, lost: list[Scope], is_protected: Protects, error: errors.DfsError) -> None:
         """Discard the dirty data of files with lost locks, and of the other files that depend on those locks unless
         they were closed without an error."""
         inodes = {scope.inode for scope in lost}
         still_open = {file.content for file in tuple(self._files.values())}
         for content in tuple(self._contents.values()):
             is_reportable = content in still_open or content.is_failure_reported
-            if content.node.inode in inodes or (is_reportable and any(map(content.scope.overlaps, lost))):
+            if content.node.inode in inodes or (is_reportable and any(is_protected(it, content.scope) for it in lost)):
                 content.discard(error)
 
     # --- handles --------------------------------------------------------------------------------------------

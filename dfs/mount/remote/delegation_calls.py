@@ -81,7 +81,7 @@ class DelegationCalls(Caller):
         super().__init__(masters, calls, timeout_s)
         self._holder, self._journal = holder, journal
         self.fence: Callable[[], bytes] = lambda: b""
-        self.grant_changes = 0  # how often `fence` has followed new grants
+        self.grant_changes = 0  # of the access key, on which `fence` depends
         self.on_fenced: Callable[[bytes], None] = lambda _delegate: None
 
     def acquire(self, delegate: bytes, delegation: m.Delegation, *, is_new: bool) -> None:

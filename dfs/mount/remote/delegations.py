@@ -21,6 +21,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final, Protocol
 
 from dfs import errors
@@ -30,10 +31,12 @@ from dfs.mount.remote.client import MountClient
 from dfs.mount.remote.fencing import (
     UNKNOWN,
     OrdinaryLocks,
+    Protects,
     Scope,
     Sessions,
     current_change,
     key_of,
+    protects,
     range_of,
     session_of,
 )
@@ -67,7 +70,7 @@ class DirtyFiles(Protocol):
     def commit_inode(self, inode: int) -> None:
         """Try to commit a file."""
 
-    def discard_dirty(self, lost: list[Scope], error: errors.DfsError) -> None:
+    def discard_dirty(self, lost: list[Scope], is_protected: Protects, error: errors.DfsError) -> None:
         """Discard the dirty data that depends on lost locks."""
 
 
@@ -121,16 +124,13 @@ class DelegatingHolder:
         client: MountClient,
         handover: HandoverState,
         files: DirtyFiles,
-        may_lock: Callable[[int, bool], bool] = lambda _inode, _is_exclusive: True,
+        may_write: Callable[[int], bool] = lambda _: True,
         fetch_grants: Callable[[], None] = lambda: None,
     ) -> None:
-        """`may_lock` says whether the access key has the rights for a shared or an exclusive lock on an inode.
-
-        `fetch_grants` calls `follow_grants` if they have changed.
-        """
-        self._fetch_grants = fetch_grants
+        """`may_write` says whether the access key can write an inode, and `fetch_grants` updates its answers."""
+        self._fetch_grants, self._protects = fetch_grants, partial(protects, may_write)
         self._calls, self._holder = client.delegations, client.lock_holder
-        self._handover, self._files, self._may_lock = handover, files, may_lock
+        self._handover, self._files, self._may_write = handover, files, may_write
         self._lock = threading.Lock()
         self._renewal = threading.Lock()  # held while a delegation is acquired or the delegate's ID is replaced
         self._delegations: dict[LockKey, _Delegation] = {}
@@ -373,7 +373,7 @@ class DelegatingHolder:
             and usage.unlocks >= UNLOCKS_MIN
             and now_s - usage.unlocked_s < KEEP_S
             and now_s - usage.contended_s >= BACKOFF_S
-            and self._may_lock(key.inode, True)
+            and self._may_write(key.inode)
             and key.inode < SNAPSHOT_INODES
             and not self._holder.may_have_any(*key)
         )
@@ -444,25 +444,17 @@ class DelegatingHolder:
             return b""
         delegated = None
         for held in tuple(self._delegations.values()):
-            if held.is_in_use and held.scope.overlaps(change):
+            if held.is_in_use and self._protects(held.scope, change):
                 delegated = held.note
                 break
-        ordinary, is_lost = self._ordinary.token(change)  # second, because a return moves locks there
+        ordinary, is_lost = self._ordinary.token(change, self._protects)  # second, because a return moves locks there
         if delegated is None or is_lost:
             return ordinary
         return delegated.delegate + ordinary
 
-    def follow_grants(self) -> None:
-        """Stop fencing the sessions of the locks that have ended with a grant."""
-        for held in tuple(self._delegations.values()):
-            if not self._may_lock(held.key.inode, True):
-                held.sessions = Sessions()
-        self._ordinary.detach(self._may_lock)  # second, because a return moves locks there
-        self._calls.grant_changes += 1
-
     def _discard(self, lost: list[Scope]) -> None:
         error = errors.Fenced("the changes were discarded, because a lock on this mount was lost")
-        self._files.discard_dirty(lost, error)
+        self._files.discard_dirty(lost, self._protects, error)
 
     def _lose(self, token: bytes) -> None:
         """Record that the masters have rejected a token. If it has two IDs, the next poll tests the delegate's."""

@@ -9,8 +9,8 @@ data of programs that hold no lock. A process outside the daemon's PID namespace
 changes are not fenced, because it cannot tell which calls a lock protects. A lost lock is not reclaimed even if its
 file is unchanged, because a lock file protects other files.
 
-A lock that ends with a grant of the access key protects only its own file from then on. The masters deny all changes in
-that grant anyway, and the session's work in other grants must continue.
+A lock on a file that the access key cannot write does not protect the files that it can. The end of one grant therefore
+does not stop a session's work in the others.
 """
 
 import os
@@ -90,6 +90,16 @@ class Scope(msgspec.Struct, frozen=True):
         return self.inode == other.inode or self.sessions.overlaps(other.sessions)
 
 
+type Protects = Callable[[Scope, Scope], bool]  # whether a lock protects a change
+
+
+def protects(may_write: Callable[[int], bool], lock: Scope, change: Scope) -> bool:
+    """`may_write` says whether the access key can currently write an inode."""
+    if not lock.overlaps(change):
+        return False
+    return lock.inode is None or may_write(lock.inode) or (change.inode is not None and not may_write(change.inode))
+
+
 current_change: ContextVar[Scope | None] = ContextVar("current_change", default=None)
 
 
@@ -159,14 +169,14 @@ class OrdinaryLocks(HolderListener):
         with self._lock:
             return (found := self._files.get(key)) is not None and found.holder != self._id
 
-    def token(self, change: Scope) -> tuple[bytes, bool]:
+    def token(self, change: Scope, is_protected: Protects) -> tuple[bytes, bool]:
         """Return the holder ID of the locks on which a change depends, or b"", and whether one of them is lost."""
         if not (self._files or self._inherited):
             return b"", False
-        if self._inherited or any(found.scope.overlaps(change) for found in tuple(self._files.values())):
+        if self._inherited or any(is_protected(found.scope, change) for found in tuple(self._files.values())):
             self._holder.await_renewal()
         with self._lock:
-            holders = {found.holder for found in self._files.values() if found.scope.overlaps(change)}
+            holders = {found.holder for found in self._files.values() if is_protected(found.scope, change)}
             lost = holders - {self._id}
         return min(lost or holders, default=b""), bool(lost)
 
@@ -193,14 +203,6 @@ class OrdinaryLocks(HolderListener):
         with self._lock:
             if self._files.get(key) is found and not found.locks:
                 self._set(key, found, ())
-
-    def detach(self, is_permitted: Callable[[int, bool], bool]) -> None:
-        """Stop fencing the sessions of the locks that are not permitted, by inode and exclusiveness."""
-        with self._lock:
-            for key, found in self._files.items():
-                if not all(is_permitted(key.inode, lock.is_exclusive) for lock in found.locks):
-                    found.scope = Scope(key.inode, Sessions())
-                    self._set(key, found, found.locks)
 
     def _entry(self, key: LockKey) -> _Locked:
         """The caller holds `_lock`."""

@@ -332,6 +332,22 @@ def test_a_lock_in_a_removed_grant_discards_no_write_elsewhere(
         assert (logger.returncode, admin.read_file(f"{user.root}/log")[1]) == (0, b"before during after")
 
 
+def test_a_lost_lock_fences_its_grant_again_when_that_returns(cluster: ClusterUnderTest, home: Path) -> None:
+    user, project = User(cluster, home, "returner"), "/teams/returned"
+    with cluster.client() as admin:
+        admin.keys.grant("returner", project, ALL_RIGHTS)
+        user.dfs("--key-file", str(user.key_file), "mount", "--path", "/", "-o", f"log={home}/m.log", f"{home}/m")
+        command = [sys.executable, "-c", LOGGER, f"{home}/m{project}/lock", "0", f"{home}/m{project}/log"]
+        pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+        with subprocess.Popen(command, **pipes, start_new_session=True) as logger:
+            assert logger.stdout.readline() == b"\n"
+            admin.keys.remove_grant("returner", project)
+            user.shell(f"! touch m{project}/new; ! echo >>m{project}/log")
+            admin.keys.grant("returner", project, ALL_RIGHTS)
+            assert os.strerror(errno.EIO).encode() in logger.communicate(b"\n", TIMEOUT_S)[1]
+        assert b"during" not in admin.read_file(f"{project}/log")[1]
+
+
 # Only root may open /dev/fuse on some machines. So root mounts for all users, and takes the IDs of one for its own.
 AS_LOCAL_USER = """
 import types
