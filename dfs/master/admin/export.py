@@ -68,6 +68,7 @@ class _RecordType:
 
     def __init__(self, table: Table[Any, Any]) -> None:
         self.name, self.piece, self._row_type = table.export_name, table.piece, table.row_type
+        self._stored = table.stored
         self._fields = [
             (field, table.export_fields.get(field.name, ExportField(field.name)))
             for field in msgspec.structs.fields(self._row_type)
@@ -86,7 +87,7 @@ class _RecordType:
             for field, exported in self._fields
             if field.required or exported.key in record
         }
-        return self._row_type(**values)
+        return self._stored(self._row_type(**values))
 
 
 _RECORD_TYPES = [_RecordType(entry.table) for entry in BOUND_TABLES]

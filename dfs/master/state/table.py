@@ -94,7 +94,9 @@ class Table[OwnerT, RowT: msgspec.Struct]:
 
     `rows` yields each row with its estimated size in bytes, in the same order on every master. `restore` receives them
     in that order, and raises ValueError or KeyError for an invalid one. `export_fields` names the fields that an export
-    renames or converts; it must include all that JSON cannot represent, such as bytes.
+    renames or converts; it must include all that JSON cannot represent, such as bytes. The last `optional_count`
+    fields were added after the table's release. They are stored only if one is set, so that earlier checkpoints stay
+    identical.
 
     Each `on_` property is a function that updates the table after an event, or `UNCHANGED`. It reads only its owner and
     the event, so the order of the tables does not matter. Once released, it can change only with a new feature level.
@@ -116,6 +118,7 @@ class Table[OwnerT, RowT: msgspec.Struct]:
     on_rollback: Callable[[OwnerT, Rollback], None] | None
     on_incarnation_end: Callable[[OwnerT, IncarnationEnd], None] | None
     on_directory_rename: Callable[[OwnerT, str, str], None] | None
+    optional_count: int = 0
 
     def __post_init__(self) -> None:
         piece: Any = self.piece
@@ -126,6 +129,13 @@ class Table[OwnerT, RowT: msgspec.Struct]:
             raise TypeError(f"table {self.export_name!r} exports fields that its rows lack: {sorted(unknown)}")
         if missing := [name for name, kind in types.items() if name not in self.export_fields and not _is_json(kind)]:
             raise TypeError(f"table {self.export_name!r} must convert these fields in `export_fields`: {missing}")
+
+    def stored(self, row: RowT) -> Any:
+        """Return a row as a checkpoint has it."""
+        if not self.optional_count:
+            return row
+        values = msgspec.structs.astuple(row)
+        return row if any(values[-self.optional_count :]) else values[: -self.optional_count]
 
     @property
     def row_type(self) -> type[RowT]:

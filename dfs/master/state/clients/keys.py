@@ -7,10 +7,10 @@ dropped when the table is full.
 from collections.abc import Iterator
 from heapq import nsmallest
 from itertools import takewhile
-from typing import Any, Final
+from typing import Final
 
 import msgspec
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 
 from dfs.errors import LimitExceeded, NotFound
 from dfs.master.state.path_table import PathTable
@@ -150,17 +150,12 @@ class KeyRows(msgspec.Struct, frozen=True, array_like=True, tag=119):
     rows: list[KeyRecord]  # in the order of their last change; absent before LEVEL_KEYS
 
 
-def _row(key: KeyRecord) -> Any:
-    """Omit the fields of `LEVEL_GRANTS` unless they are used, so that the checkpoints of lower levels do not change."""
-    return key if key.granted else astuple(key)[: KeyRecord.__struct_fields__.index("granted")]
-
-
 def _restore(keys: KeyTable, key: KeyRecord) -> None:
     require(len(key.key_id) == ID_SIZE and keys.get(key.key_id) is None, "invalid access key ID")
     keys.put(key)
 
 
-KEYS: Final = Table[KeyTable, KeyRecord](
+KEYS: Final[Table[KeyTable, KeyRecord]] = Table[KeyTable, KeyRecord](
     piece=KeyRows,
     export_name="key",
     export_fields={
@@ -169,7 +164,7 @@ KEYS: Final = Table[KeyTable, KeyRecord](
         "reductions": ExportField("reductions", is_omitted_if_empty=True),
     },
     rows=lambda keys: (
-        (160 + len(key.root) + sum(100 + len(it.path) for it in key.granted), _row(key)) for key in keys
+        (160 + len(key.root) + sum(100 + len(it.path) for it in key.granted), KEYS.stored(key)) for key in keys
     ),
     restore=_restore,
     check_invariants=KeyTable.check_invariants,
@@ -177,4 +172,5 @@ KEYS: Final = Table[KeyTable, KeyRecord](
     on_rollback=lambda keys, rollback: keys.disable_all(rollback.calendar_ms),
     on_incarnation_end=UNCHANGED,
     on_directory_rename=UNCHANGED,  # the rights of a key belong to a path
+    optional_count=2,
 )

@@ -18,7 +18,7 @@ an outage of the masters nor a change of their clocks can therefore expire or ex
 from collections import Counter, OrderedDict
 from collections.abc import Iterator
 from itertools import islice, takewhile
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
@@ -357,11 +357,6 @@ def _restore_lock(locks: LockTable, row: LockRow) -> None:
     locks.restore(LockKey(row.inode, row.is_flock), lock)
 
 
-def _stored(row: FencedRow) -> Any:
-    """Omit the field of `LEVEL_GRANTS` unless it is set, so that the checkpoints of lower levels do not change."""
-    return row if row.keeps_lease else (row.holder,)
-
-
 def _restore_fenced(locks: LockTable, row: FencedRow) -> None:
     require(locks.has_holder(row.holder), "a fenced lock holder is unknown")
     locks.restore_fenced(row)
@@ -393,15 +388,16 @@ LOCKS: Final = Table[LockTable, LockRow](
     on_directory_rename=UNCHANGED,
 )
 
-FENCED_HOLDERS: Final = Table[LockTable, FencedRow](
+FENCED_HOLDERS: Final[Table[LockTable, FencedRow]] = Table[LockTable, FencedRow](
     piece=FencedRows,
     export_name="fenced",
     export_fields={"holder": hex_field("holder"), "keeps_lease": ExportField("keeps_lease", is_omitted_if_empty=True)},
-    rows=lambda locks: ((40, _stored(row)) for row in locks.fenced()),
+    rows=lambda locks: ((40, FENCED_HOLDERS.stored(row)) for row in locks.fenced()),
     restore=_restore_fenced,
     check_invariants=LockTable.check_invariants,
     on_restore=UNCHANGED,
     on_rollback=UNCHANGED,
     on_incarnation_end=UNCHANGED,
     on_directory_rename=UNCHANGED,
+    optional_count=1,
 )

@@ -21,6 +21,7 @@ pytestmark = pytest.mark.guarantee("Other clients see deferred changes")
 # These are taken from the messages, so that an incomplete declaration fails too.
 PATH_FIELDS = {"path", "paths", "source", "sources", "target", "files", "entries", "ranges", "removed", "old", "new"}
 WITHOUT_PATHS = {m.ChunkReport, m.DrainDisk, m.Heartbeat, m.TransferLeadership}  # only the names match
+WITHOUT_PATHS.add(m.RemoveGrant)  # no mount may delay it
 FIELDS = [
     (kind, field)
     for kind in OPERATIONS
