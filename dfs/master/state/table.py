@@ -94,9 +94,7 @@ class Table[OwnerT, RowT: msgspec.Struct]:
 
     `rows` yields each row with its estimated size in bytes, in the same order on every master. `restore` receives them
     in that order, and raises ValueError or KeyError for an invalid one. `export_fields` names the fields that an export
-    renames or converts; it must include all that JSON cannot represent, such as bytes. The last `optional_count`
-    fields were added after the table's release. They are stored only if one is set, so that earlier checkpoints stay
-    identical.
+    renames or converts; it must include all that JSON cannot represent, such as bytes.
 
     Each `on_` property is a function that updates the table after an event, or `UNCHANGED`. It reads only its owner and
     the event, so the order of the tables does not matter. Once released, it can change only with a new feature level.
@@ -118,7 +116,6 @@ class Table[OwnerT, RowT: msgspec.Struct]:
     on_rollback: Callable[[OwnerT, Rollback], None] | None
     on_incarnation_end: Callable[[OwnerT, IncarnationEnd], None] | None
     on_directory_rename: Callable[[OwnerT, str, str], None] | None
-    optional_count: int = 0
 
     def __post_init__(self) -> None:
         piece: Any = self.piece
@@ -132,16 +129,24 @@ class Table[OwnerT, RowT: msgspec.Struct]:
 
     def stored(self, row: RowT) -> Any:
         """Return a row as a checkpoint has it."""
-        if not self.optional_count:
-            return row
-        values = msgspec.structs.astuple(row)
-        return row if any(values[-self.optional_count :]) else values[: -self.optional_count]
+        return row
 
     @property
     def row_type(self) -> type[RowT]:
         piece: Any = self.piece
         (row_type,) = get_args(msgspec.structs.fields(piece)[0].type)
         return row_type  # type: ignore[no-any-return]
+
+
+@dataclass(frozen=True, kw_only=True)
+class ExtendedTable[OwnerT, RowT: msgspec.Struct](Table[OwnerT, RowT]):
+    """A released table with `added_count` new fields. Rows that set none omit them, as its release did."""
+
+    added_count: int
+
+    def stored(self, row: RowT) -> Any:
+        values = msgspec.structs.astuple(row)
+        return row if any(values[-self.added_count :]) else values[: -self.added_count]
 
 
 def _is_json(kind: Any) -> bool:

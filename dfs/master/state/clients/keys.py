@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from dfs.errors import LimitExceeded, NotFound
 from dfs.master.state.path_table import PathTable
 from dfs.master.state.reply_budget import first_page
-from dfs.master.state.table import UNCHANGED, ExportField, Table, hex_field, require
+from dfs.master.state.table import UNCHANGED, ExportField, ExtendedTable, Table, hex_field, require
 from dfs.net.messages import KEYS_PAGE_MAX, KeyRecord, KeyState
 from dfs.net.security.access_key import GENERATION_MAX
 from dfs.rules.ids import ID_SIZE
@@ -155,7 +155,7 @@ def _restore(keys: KeyTable, key: KeyRecord) -> None:
     keys.put(key)
 
 
-KEYS: Final[Table[KeyTable, KeyRecord]] = Table[KeyTable, KeyRecord](
+KEYS: Final[Table[KeyTable, KeyRecord]] = ExtendedTable[KeyTable, KeyRecord](
     piece=KeyRows,
     export_name="key",
     export_fields={
@@ -172,5 +172,5 @@ KEYS: Final[Table[KeyTable, KeyRecord]] = Table[KeyTable, KeyRecord](
     on_rollback=lambda keys, rollback: keys.disable_all(rollback.calendar_ms),
     on_incarnation_end=UNCHANGED,
     on_directory_rename=UNCHANGED,  # the rights of a key belong to a path
-    optional_count=2,
+    added_count=2,
 )

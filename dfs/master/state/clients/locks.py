@@ -25,7 +25,7 @@ import msgspec
 from dfs.errors import Conflict, LimitExceeded
 from dfs.master.state.clients.keys import KEY_SHARE, is_crowded
 from dfs.master.state.levels import LEVEL_FIRST, LEVEL_KEY_LIMITS
-from dfs.master.state.table import UNCHANGED, ExportField, Table, hex_field, require
+from dfs.master.state.table import UNCHANGED, ExportField, ExtendedTable, Table, hex_field, require
 from dfs.net.lock_ranges import Lock, LockKey, first_conflict, with_lock, without_range
 from dfs.net.messages import HOLDER_LEASE_MS
 from dfs.rules.ids import ID_SIZE, id_text
@@ -388,7 +388,7 @@ LOCKS: Final = Table[LockTable, LockRow](
     on_directory_rename=UNCHANGED,
 )
 
-FENCED_HOLDERS: Final[Table[LockTable, FencedRow]] = Table[LockTable, FencedRow](
+FENCED_HOLDERS: Final[Table[LockTable, FencedRow]] = ExtendedTable[LockTable, FencedRow](
     piece=FencedRows,
     export_name="fenced",
     export_fields={"holder": hex_field("holder"), "keeps_lease": ExportField("keeps_lease", is_omitted_if_empty=True)},
@@ -399,5 +399,5 @@ FENCED_HOLDERS: Final[Table[LockTable, FencedRow]] = Table[LockTable, FencedRow]
     on_rollback=UNCHANGED,
     on_incarnation_end=UNCHANGED,
     on_directory_rename=UNCHANGED,
-    optional_count=1,
+    added_count=1,
 )
