@@ -87,7 +87,7 @@ def describe(error: BaseException) -> str:
         where = f"local file {without_prefix(os.fsdecode(error.filename))!r}" if is_named else "stdout or a local file"
         text = f"{where}: {error.strerror or error}"
     if isinstance(error, errors.AccessDenied) and error.details.get(errors.OUTSIDE) == "yes":
-        text += "; `dfs key ls` lists the directories of your key, and `dfs cd` changes to the first"
+        text += "; `dfs doctor` lists the directories of your key, and `dfs cd` changes to the first"
     return escape_controls(text)
 
 

@@ -98,7 +98,7 @@ _force_option: Final = click.option("-f", "--force", is_flag=True, help="Replace
 def key_command() -> None:
     """Manage access keys, which give a user rights on directories.
 
-    These commands need the cluster secret, except `dfs key ls`. A user needs only the key file: `dfs login FILE`.
+    These commands need the cluster secret. A user needs only the key file: `dfs login FILE`.
     """
 
 
@@ -300,14 +300,12 @@ def key_revoke(cli: Cli, name: str, as_json: bool) -> None:
 @json_option
 @pass_cli
 def key_ls(cli: Cli, with_revoked: bool, as_json: bool) -> None:
-    """List the access keys, with a row for each grant. With an access key, list only that key.
+    """List the access keys, with a row for each grant.
 
     OWNER is followed by the supplementary groups of the grant, as in 1000:1000+2000.
     """
-    client, is_own = cli.client, cli.client.access.uses_key
-    found = [client.keys.own()] if is_own else client.keys.list()
-    keys = [key for key in found if with_revoked or key.state is not KeyState.REVOKED]
-    now_ms = found[0].changed_ms if is_own else client.keys.now_ms()  # the masters accept only an active key
+    keys = [key for key in cli.client.keys.list() if with_revoked or key.state is not KeyState.REVOKED]
+    now_ms = cli.client.keys.now_ms()
     if as_json:
         output.print_json_array(key_json(key, now_ms) for key in keys)
         return
@@ -325,8 +323,6 @@ def key_ls(cli: Cli, with_revoked: bool, as_json: bool) -> None:
     ]
     table = output.keyed_table([("NAME", "STATUS", "RIGHTS", "OWNER", "EXPIRES", "DIRECTORY"), *rows])
     output.lines(table if rows else ["there are no access keys"])
-    if is_own:
-        return
     output.messages(disabled_keys_notice(keys))
     if orphans := [key.name for key in keys if key.status(now_ms) == "active" and not _has_secret(cli, key)]:
         why = f"the secret of {names_text(orphans)} is not in the secret file"

@@ -71,7 +71,7 @@ def test_the_grant_command_checks_its_options_and_all_grants_are_shown(admin, ad
     for options in "", "--remove --rights read", "--remove --group 1", "--rights reed":
         admin.run(f"dfs key grant ada /p/docs {options}", code=2)
     assert "7:8+100" in admin.run("dfs key ls").stdout
-    for line in "key ls", "doctor", "login ada.key":
+    for line in "doctor", "login ada.key":
         assert all(path in ada(line) for path in ("/home/ada", "/p/atlas", "/p/docs")), line
     assert "+100" not in admin.run("dfs key grant ada /p/atlas --rights read --group ''", "dfs key ls").stdout
     nested = "dfs key grant ada /p/docs/d --rights write", "dfs key grant ada /p/docs/d --remove"
@@ -87,7 +87,7 @@ def test_one_login_navigates_and_transfers_in_all_grants(ada):
     context.close()
     assert ada.paths("ls /*/*/d/f") == [*FILES]
     assert ada.paths("ls /*/atlas/*/f") == ["/p/atlas/d/f"]
-    assert "dfs key ls" in ada("rm -f /p/hidden/*", 1)
+    assert "dfs doctor" in ada("rm -f /p/hidden/*", 1)
     assert ada("find / -type f").split() == [*FILES]
     assert ada("du -s /").split()[0] == "12"
     assert "3 files" in ada("df")

@@ -7,7 +7,7 @@ head -c 700K /dev/urandom >photos/dog.jpg
 
 before() {
     case $1 in
-    'dfs key ls') dfs --config ~/.local/share/dfs/cluster.ini key grant alice /projects/atlas --rights read,list ;;
+    'dfs cd /projects') dfs --config ~/.local/share/dfs/cluster.ini key grant alice /projects/atlas --rights read,list ;;
     'dfs get notes'*) echo old | dfs put - notes:old.txt ;;
     esac
 }

@@ -358,7 +358,7 @@ NEEDS_SECRET = re.compile(r"keys|key ls|/api/(space|snapshots|schedules|quotas)|
 IRRELEVANT = {
     "c": """
         admin append append_record appender as_key checksum chmod chown close cluster_status compact concat connect
-        create_file delete empty_trash follow get link lock master_statuses open punch_hole put put_many read
+        create_file delete empty_trash follow get grants link lock master_statuses open punch_hole put put_many read
         read_counts remove_directory removexattr rename repack servers set_attributes set_replication setxattr
         stored_time_ns symlink touch transaction truncate undelete utime write_at
     """,
@@ -366,7 +366,7 @@ IRRELEVANT = {
     "c.snapshots": "create path remove remove_schedule restore set_schedule space",
     "c.quotas": "clear set",
     "c.erasure": "set unset",
-    "c.keys": "create enable get key_file now_ms own revoke rotate wait_for_servers",
+    "c.keys": "create enable get grant key_file now_ms own remove_grant revoke rotate wait_for_servers",
     "fs": """
         async_impl blocksize cachable checksum clear_instance_cache client created current delete describe
         end_transaction from_dict from_json fsid get_file head invalidate_cache makedir mirror_sync_methods mkdir mkdirs

@@ -96,7 +96,7 @@ def test_command_line_and_sync_after_login(cluster: ClusterUnderTest, tmp_path: 
     assert "accepted by the cluster" in user.dfs("doctor")
 
     assert "'/teams/other'" in user.dfs("ls", "/teams/other", status=1)
-    assert "cluster secret" in user.dfs("key", "revoke", "other", status=1)
+    assert "cluster secret" in user.dfs("key", "ls", status=1)
     assert "cluster secret" in user.dfs("down", status=6)
     user.check_secret_is_private(cluster)
     user.dfs("logout")
