@@ -5,6 +5,7 @@ discarded when that is cheaper than another request. If such a request still fai
 left to an ordinary `get`.
 """
 
+import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -31,6 +32,7 @@ from dfs.runtime.log import get_logger
 RUN_SIZE_MAX: Final = 4 * 1024 * 1024  # bytes in one request
 GAP_MAX: Final = 256 * 1024  # largest gap between two files of a run, in bytes
 CONCURRENT_RUNS: Final = 3
+TURN_WAIT_S: Final = 0.5  # for another thread to write its files; if it takes longer, the file system is slow
 SKIP_FACTOR: Final = 10  # after a failed read, skip its servers for this multiple of the time it took
 
 Locate = Callable[[Sequence[str]], LocateManyReply]
@@ -141,6 +143,7 @@ class Unpacker:
     cancellation: Cancellation = field(default_factory=Cancellation)
     unresponsive: UnresponsiveServers = field(default_factory=UnresponsiveServers)
     pace: Pace = field(default_factory=lambda: Pace(RUN_SIZE_MAX))
+    _writing: threading.Lock = field(init=False, default_factory=threading.Lock)
 
     def run(self, pages: Iterable[tuple[LocateManyReply, list[UnpackItem]]]) -> None:
         """Download all files and report each to `events`; raise the error that aborted the download, if any."""
@@ -176,7 +179,18 @@ class Unpacker:
                 self.events.left_over(item)
         else:
             self.pace.record(len(data), began_s)
-            self._write_all(run.items, data, run.start)
+            with self._turn():
+                self._write_all(run.items, data, run.start)
+
+    @contextmanager
+    def _turn(self) -> Iterator[None]:
+        """Let one thread write at a time. On a fast file system, several only contend for the interpreter's lock."""
+        has_turn = self._writing.acquire(timeout=TURN_WAIT_S)
+        try:
+            yield
+        finally:
+            if has_turn:
+                self._writing.release()
 
     def _write_all(self, items: Iterable[UnpackItem], data: memoryview, start: int) -> None:
         for item in items:
