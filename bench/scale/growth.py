@@ -2,7 +2,8 @@
 
 Two clusters, each with one master and one chunk server, hold the same trees at the two sizes. "Client" is the CPU time
 of this process and of the gateway, dashboard or mount. Commands run in this process, because their start-up time would
-hide the growth. A job whose ratio is too high is repeated, and the lowest times count. The exit code is 1 if a ratio
+hide the growth. A job whose ratio is too high is repeated, and the attempt with the median ratio counts. The lowest
+times would overstate it, because only a short run fits into a fast phase of the machine. The exit code is 1 if a ratio
 stays above 12.
 
 A tree of N "levels" is a chain of N directories with 100 files at its end. Ten times as many directories, each ten
@@ -14,7 +15,6 @@ looks up the chain beforehand, because that takes one request for each level.
 import argparse
 import gc
 import itertools
-import math
 import os
 import re
 import shlex
@@ -318,16 +318,16 @@ class Site:
 
 def compare(job: Job, sites: list[Site], fronts: list[Any]) -> bool:
     """Print the row of a job, and return whether its ratios are within the limit."""
-    lowest = [[math.inf, math.inf] for _ in sites]
+    attempts: list[list[tuple[float, float, float]]] = []  # each has two times and their ratio, for client and leader
     servers = {pid for site in sites for pid in site.cluster.local.pids().values()}
     for _ in range(ATTEMPTS):
-        for times, site, front in zip(lowest, sites, fronts, strict=True):
-            try:
-                times[:] = map(min, times, site.measure(job, front, servers), strict=True)
-            except (Failure, DfsError, subprocess.CalledProcessError) as error:
-                print(f"| {job.interface} | `{job.title}` | {site.sizes[job.shape]} {job.shape} | FAILED: {error!r} |")
-                return False
-        columns = [(small, large, large / max(small, FLOOR_S)) for small, large in zip(*lowest, strict=True)]
+        try:
+            times = [site.measure(job, front, servers) for site, front in zip(sites, fronts, strict=True)]
+        except (Failure, DfsError, subprocess.CalledProcessError) as error:
+            print(f"| {job.interface} | `{job.title}` | {sites[0].sizes[job.shape]} {job.shape} | FAILED: {error!r} |")
+            return False
+        attempts.append([(small, large, large / max(small, FLOOR_S)) for small, large in zip(*times, strict=True)])
+        columns = [sorted(each, key=lambda it: it[2])[(len(each) - 1) // 2] for each in zip(*attempts, strict=True)]
         highest = max(ratio for _, _, ratio in columns)
         if highest <= RATIO_MAX:
             break
