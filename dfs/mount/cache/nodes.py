@@ -89,7 +89,9 @@ class Node:
     __slots__ = (
         "absent",
         "acls",
+        "alias_ids",
         "aliases",
+        "aliases_checked",
         "atime_ns",
         "attributes_s",
         "cached_revision",
@@ -151,6 +153,8 @@ class Node:
         self.parent = parent
         self.name = name
         self.aliases: tuple[tuple[Node, str], ...] = ()  # other cached names, oldest first
+        self.alias_ids: tuple[tuple[int, str], ...] = ()  # the same, as the handover state has them
+        self.aliases_checked = -1  # `Nodes._lost_names` when all its names were last known to be current
         self.validated: str | tuple[int, int] = ""  # see `Names.is_still_named` and `StalePaths.check`
         self.unnamed_s = math.inf  # when the invalidation of its dentry was queued, unless it was looked up since
         # Attributes
@@ -248,6 +252,7 @@ class Nodes:
         self.unlinked: set[Node] = set()  # removed by this mount and still referenced, as by an O_PATH descriptor
         self.on_growth: Callable[[], None] = lambda: None  # called under the lock, when `entry_count` grows
         self._absent_count = 0
+        self._lost_names = 0  # how often any node has lost a name
         self._handover = handover or HandoverState()
         self._lock = threading.Lock()
         self._nodes = {ROOT: self.root}
@@ -329,9 +334,8 @@ class Nodes:
         """Write a node to the handover state. The caller holds the lock."""
         if node.id != ROOT and self._nodes.get(node.id) is node:
             parent = 0 if node.parent is None else node.parent.id
-            aliases = tuple([(directory.id, name) for directory, name in node.aliases]) if node.aliases else ()
             path = "" if self._by_inode.get(node.inode) is node else node.path
-            note = NodeNote(parent, node.name, node.kind, node.inode, node.salt, aliases=aliases, path=path)
+            note = NodeNote(parent, node.name, node.kind, node.inode, node.salt, aliases=node.alias_ids, path=path)
             node.slot = self._handover.save_node(node.id, node.references, note, node.slot)
 
     # --- finding nodes --------------------------------------------------------------------------------------
@@ -453,15 +457,28 @@ class Nodes:
             return
         node.has_replaced |= self._vacated.pop((parent.id, name), False)
         if node.parent is not parent or node.name != name:
-            others = [known for known in node.names() if known != (parent, name)]
-            if node.kind is Kind.DIRECTORY:  # the kernel moves the dentry of a directory
-                for directory, former in others:
-                    del directory.children[former]
-                others = []
-            node.aliases, node.parent, node.name = tuple(others), parent, name
-        parent.children[name] = node
+            self._make_alias(node, parent, name)
+            node.parent, node.name = parent, name
+        if parent.children.setdefault(name, node) is not node:
+            parent.children[name] = node
+            self._lost_names += 1
         self._clear_absent(parent, name)
         self.unlinked.discard(node)
+
+    def _make_alias(self, node: Node, parent: Node, name: str) -> None:
+        """Turn the most recent name of a node into an alias, before it gets another. The caller holds the lock."""
+        is_new = parent.children.get(name) is not node
+        if is_new and node.aliases_checked == self._lost_names and node.parent is not None:
+            node.aliases += ((node.parent, node.name),)  # checking all names for each new link would be quadratic
+            node.alias_ids += ((node.parent.id, node.name),)
+            return
+        others = [known for known in node.names() if known != (parent, name)]
+        if node.kind is Kind.DIRECTORY:  # the kernel moves the dentry of a directory
+            for directory, former in others:
+                del directory.children[former]
+            return
+        node.aliases, node.alias_ids = tuple(others), tuple([(directory.id, alias) for directory, alias in others])
+        node.aliases_checked = self._lost_names
 
     def hold(self, node: Node) -> None:
         """Add a reference of the daemon's own; `forget` drops it."""
@@ -490,6 +507,7 @@ class Nodes:
             self.unlinked.discard(node)
             for parent, name in node.names():
                 del parent.children[name]
+            self._lost_names += bool(node.children)
             node.children.clear()  # those that remain, such as open files, have lost these dentries
 
     def rebind_root(self, status: FileStatus) -> None:
@@ -561,6 +579,7 @@ class Nodes:
         self._entries_changed(parent, changed_us)
         if parent.listing is not None:
             parent.listing.entries.pop(name, None)
+        self._lost_names += 1
         return parent.children.pop(name, None)
 
     def _vacate(self, parent: Node, name: str) -> None:
@@ -731,6 +750,7 @@ class Nodes:
         """Forget a name that a request at `asked_s` has not found. The kernel drops its dentry."""
         with self._lock:
             if self.freshness.is_tracked(asked_s, directory):
+                self._lost_names += 1
                 directory.children.pop(name, None)
 
     def add_absent(self, directory: Node, name: str, asked_s: float) -> bool:

@@ -1,6 +1,7 @@
 """The node table: one node per inode, stable request paths, and removal with the last reference."""
 
 import os
+import random
 import time
 
 import pytest
@@ -36,6 +37,21 @@ def test_there_is_one_node_per_inode() -> None:
     second = nodes.refer(nodes.root, "f", status(3))
     assert second.id != first.id
     assert (first.names(), second.names()) == ([(nodes.root, "link")], [(nodes.root, "f")])
+
+
+def test_the_aliases_after_a_new_name_are_the_other_current_names() -> None:
+    rng, nodes = random.Random(0), Nodes(status(1, Kind.DIRECTORY, "/"))
+    for _ in range(500):
+        name, inode = rng.choice("abcdefghijklmnop"), rng.choice([2, 2, 2, 2, 3, None])
+        if inode is None:
+            nodes.entry_removed(nodes.root, name)
+            continue
+        is_new = getattr(nodes.root.children.get(name), "inode", None) != inode
+        node = nodes.refer(nodes.root, name, status(inode))
+        current = [known for known, child in nodes.root.children.items() if child is node]
+        assert sorted(known for _, known in node.names()) == sorted(current)
+        if is_new and node.aliases_checked == nodes._lost_names:
+            assert sorted(known for _, known in node.alias_ids) == sorted(set(current) - {name})
 
 
 def test_a_node_becomes_stale_when_the_root_takes_its_inode() -> None:
