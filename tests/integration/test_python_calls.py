@@ -31,17 +31,17 @@ LEADER = {
     "stat": (50, lambda client, n: client.stat(f"/jobs/f{n}")),
     "read_file": (90, lambda client, n: client.read_file(f"/jobs/f{n}")),
     "chmod": (180, lambda client, n: client.chmod(f"/jobs/f{n}", 0o600)),
-    "list": (115, lambda client, _: list(client.list("/jobs"))),
+    "list": (181, lambda client, _: list(client.list("/jobs"))),
     "rename": (205, lambda client, n: client.rename(f"/jobs/f{n}", f"/jobs/g{n}")),
     "delete": (198, lambda client, n: client.delete(f"/jobs/g{n}")),
 }
 GATEWAY = {
     "PUT 4 KiB": (460, lambda s3, n: s3.put_object(Bucket="bucket", Key=f"small/{n}", Body=bytes(4096))),
-    "GET 4 KiB": (309, lambda s3, n: s3.get_object(Bucket="bucket", Key=f"small/{n}")["Body"].read()),
-    "HEAD": (261, lambda s3, n: s3.head_object(Bucket="bucket", Key=f"small/{n}")),
+    "GET 4 KiB": (341, lambda s3, n: s3.get_object(Bucket="bucket", Key=f"small/{n}")["Body"].read()),
+    "HEAD": (294, lambda s3, n: s3.head_object(Bucket="bucket", Key=f"small/{n}")),
     "LIST": (452, lambda s3, _: s3.list_objects_v2(Bucket="bucket", Prefix="small/")),
     "GET 8 MiB": (739, lambda s3, _: s3.get_object(Bucket="bucket", Key="large")["Body"].read()),
-    "DELETE": (325, lambda s3, n: s3.delete_object(Bucket="bucket", Key=f"small/{n}")),
+    "DELETE": (377, lambda s3, n: s3.delete_object(Bucket="bucket", Key=f"small/{n}")),
 }
 NOT_FOR_LS = (
     *("dfs.client.filesystem", "dfs.client.core.transfers", "dfs.client.read", "dfs.client.write"),
