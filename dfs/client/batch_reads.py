@@ -158,7 +158,7 @@ class ManyFetcher:
             failed=lambda _, error: self.errors.append(error),
             left_over=lambda item: self.alone.put(item.path),
         )
-        Unpacker(self.reader, self.locate, events, overwrite=overwrite).run(self._pages())
+        Unpacker(self.reader, self.locate, events, overwrite=overwrite, is_left_over=is_special).run(self._pages())
         while not self.alone.empty():
             self._fetch_alone(self.alone.get())
         if self.errors:
@@ -166,8 +166,7 @@ class ManyFetcher:
 
     def _pages(self) -> Iterator[tuple[LocateManyReply, list[UnpackItem]]]:
         for named, page in located_pages(self.locate, self.local):
-            packable = (file for file in page.files if is_packable(file) and not is_special(self.local[file.path]))
-            packed = {file.path: file for file in packable}
+            packed = {file.path: file for file in page.files if is_packable(file)}
             self.holders.update(_holders(page))
             self.directory_modes.update((file.path, file.mode) for file in page.files if file.kind is Kind.DIRECTORY)
             for path in named:

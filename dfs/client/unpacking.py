@@ -143,6 +143,7 @@ class Unpacker:
     cancellation: Cancellation = field(default_factory=Cancellation)
     unresponsive: UnresponsiveServers = field(default_factory=UnresponsiveServers)
     pace: Pace = field(default_factory=lambda: Pace(RUN_SIZE_MAX))
+    is_left_over: Callable[[Path], bool] = lambda _: False  # of a target; the writing thread asks, see `_turn`
     _writing: threading.Lock = field(init=False, default_factory=threading.Lock)
 
     def run(self, pages: Iterable[tuple[LocateManyReply, list[UnpackItem]]]) -> None:
@@ -195,6 +196,9 @@ class Unpacker:
     def _write_all(self, items: Iterable[UnpackItem], data: memoryview, start: int) -> None:
         for item in items:
             self.cancellation.check()
+            if self.is_left_over(item.target):
+                self.events.left_over(item)
+                continue
             extents = item.file.extents
             offset = extents[0].offset - start if extents else 0
             content = data[offset : offset + item.file.size]
