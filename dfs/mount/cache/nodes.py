@@ -579,7 +579,7 @@ class Nodes:
         self._entries_changed(parent, changed_us)
         if parent.listing is not None:
             parent.listing.entries.pop(name, None)
-        self._lost_names += 1
+        self._lost_names += name in parent.children
         return parent.children.pop(name, None)
 
     def _vacate(self, parent: Node, name: str) -> None:
@@ -750,7 +750,7 @@ class Nodes:
         """Forget a name that a request at `asked_s` has not found. The kernel drops its dentry."""
         with self._lock:
             if self.freshness.is_tracked(asked_s, directory):
-                self._lost_names += 1
+                self._lost_names += name in directory.children
                 directory.children.pop(name, None)
 
     def add_absent(self, directory: Node, name: str, asked_s: float) -> bool:
