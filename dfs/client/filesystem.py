@@ -544,7 +544,7 @@ class DfsClient(NamespaceCalls):
 
     def read_many(self, files: Iterable[AnyPath]) -> Iterator[tuple[str, bytes | DfsError]]:
         """Yield (path, content or error) for each path, in order. Files are read ahead in batches."""
-        reader = ManyReader(self._reader, self._locate_files, lambda path: self.read_file(path)[1])
+        reader = many_reader(self, lambda path: self.read_file(path)[1])
         return reader.run(paths.normalise(path) for path in files)
 
     def get_files(
@@ -626,6 +626,11 @@ def was_looked_up(client: DfsClient, path: str, *, overwrite: bool) -> bool:
     (seen, kind, at_s), client._last_stat = client._last_stat, ("", None, 0.0)
     is_fresh = seen == path and not client._stale_ms and time.monotonic() - at_s < STAT_REUSE_S
     return is_fresh and (kind is None or (overwrite and kind is Kind.FILE))
+
+
+def many_reader(client: DfsClient, read_alone: Callable[[str], bytes]) -> ManyReader:
+    """Return the reader of `read_many`, with a function for files that no batch covers. It is not public API."""
+    return ManyReader(client._reader, client._locate_files, read_alone)
 
 
 def client_of(core: Core) -> DfsClient:

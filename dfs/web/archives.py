@@ -17,9 +17,9 @@ import msgspec
 
 from dfs import paths
 from dfs.client import DfsClient, DfsFile
-from dfs.client.batch_reads import ManyReader
 from dfs.client.calls.attributes import normalized_status
-from dfs.client.namespace import core_of
+from dfs.client.filesystem import many_reader
+from dfs.client.status import resolved_status
 from dfs.documents import Json
 from dfs.errors import AccessDenied, Conflict, DfsError, LimitExceeded, NotADirectory
 from dfs.http.messages import Request, Response
@@ -62,12 +62,6 @@ def download(call: Call) -> Response:
     if selection_id != call.query.get("selection"):
         raise WebError(404, "not_found", "the selection is no longer stored; select the entries again")
     return send_archive(call.request, call.session, resolved_status(call.client, call.path), names)
-
-
-def resolved_status(client: DfsClient, path: str) -> FileStatus:
-    """Return a status whose path has no symbolic links. `stat` returns the path as it was given."""
-    status = core_of(client).ask(m.Stat(path), m.StatReply).status
-    return normalized_status(status, status.path)
 
 
 def identity_of(client: DfsClient, status: FileStatus) -> tuple[str, int, int]:
@@ -119,10 +113,8 @@ class _Archive:
     def __init__(self, session: Session, root: FileStatus, name: str, selected: Sequence[str]) -> None:
         self._session, self._client, self._root, self._name = session, session.client, root, name
         self._selected = selected
-        self._identity, core = identity_of(self._client, root), core_of(self._client)
-        self._reader = ManyReader(
-            core.reader, lambda batch: core.look(m.LocateFiles(tuple(batch)), m.LocateManyReply), self._read_small
-        )
+        self._identity = identity_of(self._client, root)
+        self._reader = many_reader(self._client, self._read_small)
 
     def pieces(self) -> Generator[bytes]:
         with tempfile.SpooledTemporaryFile(SPOOL_MEMORY_SIZE) as central:

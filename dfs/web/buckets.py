@@ -12,9 +12,9 @@ import msgspec
 
 from dfs import paths
 from dfs.client import DfsClient
-from dfs.client.namespace import core_of
 from dfs.client.object_metadata import portable
 from dfs.client.object_metadata.record import metadata_of
+from dfs.client.status import entry_status
 from dfs.documents import Json, file_json
 from dfs.errors import NotFound
 from dfs.health.checks.buckets import why_inactive
@@ -121,7 +121,7 @@ class Buckets:
     def _describe_object(self, call: Call) -> Json:
         """Return what HeadObject and GetObjectTagging would."""
         with call.client.open(call.path) as file:  # which needs the read right
-            status = core_of(call.client).entry(file.status.path, with_xattrs=True)
+            status = entry_status(call.client, file.status.path, with_xattrs=True)
         metadata, around = metadata_of(status), list(self._buckets_around(status.path, gateway_roots(self._node)))
         headers = stored_headers(status.path, metadata)
         return {

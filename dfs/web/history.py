@@ -1,23 +1,12 @@
 """List and restore the file versions of a versioned directory. No route deletes a version or changes a lock."""
 
-from collections.abc import Iterator
 from itertools import islice
-from operator import itemgetter
 from typing import Final
 
-from msgspec.structs import replace
-
 from dfs import paths
-from dfs.client import DfsClient
-from dfs.client.namespace import core_of
 from dfs.client.versioning.documents import restore_json, version_json
-from dfs.client.versioning.lookup import entry_at, listed_time, resolved, root_of
+from dfs.client.versioning.lookup import deleted_names, listed_time, resolved, root_of
 from dfs.documents import Json, versioning_json
-from dfs.net import messages as m
-from dfs.net.parts import Kind
-from dfs.net.stamps import stamp_of
-from dfs.rules.key_order import start_after
-from dfs.rules.upload_names import UPLOADS
 from dfs.web.calls import Call, Routes
 from dfs.web.files import PAGE_SIZE, refusing_to_replace
 
@@ -41,29 +30,18 @@ def deleted_page(call: Call) -> Json:
 
     The page can be empty although `next` is the `start` of another.
     """
-    client, path = call.client, resolved(call.client, call.path)
-    request = m.ListVersions(path, 0, start=call.query.get("start", ""), delimiter="/", limit=PAGE_SIZE, hidden=UPLOADS)
+    directory = resolved(call.client, call.path)
+    start = call.query.get("start", "")
     entries: list[Json] = []
     for _ in range(LISTINGS_MAX):
-        reply = core_of(client).ask(request, m.ListVersionsReply)
-        entries += sorted(_deleted(client, path, reply), key=itemgetter("name"))
-        start = start_after(reply.next, "", "") if reply.next and reply.after_id else reply.next  # skips old versions
-        if start is None or len(entries) >= PAGE_SIZE // 2:
+        deleted, following = deleted_names(call.client, directory, start, PAGE_SIZE)
+        for name, deleted_ms in deleted:
+            kind = "directory" if deleted_ms is None else "file"
+            entries.append({"path": paths.join(directory, name), "name": name, "type": kind, "deleted_ms": deleted_ms})
+        if following is None or len(entries) >= PAGE_SIZE // 2:
             break
-        request = replace(request, start=start)
-    return {"entries": entries, "has_more": start is not None, "next": start}
-
-
-def _deleted(client: DfsClient, directory: str, reply: m.ListVersionsReply) -> Iterator[Json]:
-    def described(name: str, kind: str, deleted_ms: int | None) -> Json:
-        return {"path": paths.join(directory, name), "name": name, "type": kind, "deleted_ms": deleted_ms}
-
-    for entry, is_latest in zip(reply.entries, reply.latest, strict=True):
-        if is_latest and (stamp := stamp_of(entry)).is_marker:
-            yield described(entry.path, "file", stamp.time_us // 1000)
-    for name in (prefix.removesuffix("/") for prefix in reply.prefixes):
-        if (live := entry_at(client, paths.join(directory, name))) is None or live.kind is not Kind.DIRECTORY:
-            yield described(name, "directory", None)
+        start = following
+    return {"entries": entries, "has_more": following is not None, "next": following}
 
 
 def restore(call: Call) -> Json:

@@ -24,6 +24,7 @@ import msgspec
 
 from dfs import errors, paths
 from dfs.client import DfsClient
+from dfs.client.status import resolved_status
 from dfs.documents import Json
 from dfs.http.auditing import ForwardingClient
 from dfs.http.messages import Request, Response
@@ -146,7 +147,7 @@ class ShareLinks:
         lifetime_s, session, key = call.number("lifetime_s"), call.session, call.session.key
         if not 1 <= lifetime_s <= SHARE_LIFETIME_MAX_S:
             raise bad_request(f"the parameter `lifetime_s` must be 1 to {SHARE_LIFETIME_MAX_S}")
-        status = archives.resolved_status(call.client, call.path)
+        status = resolved_status(call.client, call.path)
         if split_version(status.path):
             raise bad_request("a file version cannot be shared; restore a copy of it, and share that")
         if status.kind is Kind.DIRECTORY:
@@ -185,7 +186,7 @@ class ShareLinks:
         """Errors get fixed texts, because those of the cluster name keys and servers."""
         try:
             session = self._session(self._key(link), secret)
-            status = self._same(link, archives.resolved_status(session.client, link.path))
+            status = self._same(link, resolved_status(session.client, link.path))
             if status.kind is Kind.DIRECTORY:
                 return archives.send_archive(request, session, status)
             file = session.client.open(link.path)

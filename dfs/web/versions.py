@@ -5,9 +5,8 @@ from typing import Final
 
 from dfs import paths
 from dfs.client.api.snapshots import BEFORE_RESTORE, name_for_now
-from dfs.client.calls.versions import is_in_history
-from dfs.client.namespace import core_of
 from dfs.client.versioning.directories import make_parents
+from dfs.client.versioning.lookup import is_kept_as_version
 from dfs.client.versioning.replacement import copy_exactly
 from dfs.documents import Json, fields, file_json, trash_entry_json
 from dfs.errors import NotFound
@@ -33,7 +32,7 @@ def list_page(call: Call) -> Json:
             page["entries"].append({**fields(version.snapshot, "directory name created_ms"), "entry": entry})
         if version.trash_entry is not None and (passed > skip or not skip) and trash_count < PAGE_SIZE:
             trash_count += 1
-            is_listed = "distinct" in call.query and is_in_history(core_of(call.client).ask, version)
+            is_listed = "distinct" in call.query and is_kept_as_version(call.client, version)
             page["trash"] += [] if is_listed else [trash_entry_json(version.trash_entry)]
         passed += version.snapshot is not None
     return page

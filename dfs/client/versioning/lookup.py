@@ -5,17 +5,20 @@ A symbolic link in the last component is never followed: it may have taken the n
 
 from collections.abc import Iterable, Iterator
 from itertools import groupby
+from operator import itemgetter
 
 from dfs import paths
 from dfs.client.calls.versioned_directories import list_roots
-from dfs.client.calls.versions import Version, versions_below, versions_of_name
+from dfs.client.calls.versions import Version, is_in_history, versions_below, versions_of_name
 from dfs.client.namespace import NamespaceCalls, core_of
 from dfs.errors import AccessDenied, Conflict, InvalidArgument, LinkLoop, NotADirectory, NotFound
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind
-from dfs.net.stamps import NULL_ID, is_version_id, stored_stamp
+from dfs.net.stamps import NULL_ID, is_version_id, stamp_of, stored_stamp
 from dfs.paths import shown
 from dfs.rules.formatting import utc_time
+from dfs.rules.key_order import start_after
+from dfs.rules.upload_names import UPLOADS
 
 
 def entry_at(client: NamespaceCalls, path: str) -> FileStatus | None:
@@ -61,6 +64,36 @@ def history(client: NamespaceCalls, path: str, *, recursive: bool, after: str = 
         yield from versions_of_name(ask, path, after)
     if recursive:
         yield from versions_below(ask, path)
+
+
+def is_kept_as_version(client: NamespaceCalls, trashed: Version) -> bool:
+    """Whether `history` also lists a file that is in the trash."""
+    return is_in_history(core_of(client).ask, trashed)
+
+
+def deleted_names(
+    client: NamespaceCalls, directory: str, start: str, limit: int
+) -> tuple[list[tuple[str, int | None]], str | None]:
+    """Examine up to `limit` versions in a resolved directory, from the name `start` on.
+
+    Return the deleted names that have versions, sorted, and the next `start` or None. A file has the time of its
+    deletion in ms, and a directory has None.
+    """
+    request = m.ListVersions(directory, 0, start=start, delimiter="/", limit=limit, hidden=UPLOADS)
+    reply = core_of(client).ask(request, m.ListVersionsReply)
+    deleted: list[tuple[str, int | None]] = []
+    for entry, is_latest in zip(reply.entries, reply.latest, strict=True):
+        if is_latest and (stamp := stamp_of(entry)).is_marker:
+            deleted.append((entry.path, stamp.time_us // 1000))
+    for prefix in reply.prefixes:
+        name = prefix.removesuffix("/")
+        live = entry_at(client, paths.join(directory, name))
+        if live is None or live.kind is not Kind.DIRECTORY:
+            deleted.append((name, None))
+    deleted.sort(key=itemgetter(0))
+    if reply.next and reply.after_id:  # skip the remaining old versions of that name
+        return deleted, start_after(reply.next, "", "")
+    return deleted, reply.next
 
 
 def by_name(versions: Iterable[Version]) -> Iterator[Iterator[Version]]:
