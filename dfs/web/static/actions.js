@@ -95,13 +95,12 @@ function rename(state, entry) {
     fields: [{ name: "name", label: "New name", value: entry.name, required: true }],
     action: "Rename",
     async run(values) {
-      if (values.name === shown) return;
+      if (values.name === entry.name) return;
       const renamed = await post("rename", { path: entry.path, name: values.name });
       report(state, [`Renamed ${quoted(entry.name)} to ${quoted(renamed.name)}.`]);
     },
   });
   const input = document.activeElement;
-  const shown = input.value; // without line breaks, which the field removes
   const dot = entry.type === "directory" ? -1 : input.value.lastIndexOf(".");
   input.setSelectionRange(0, dot > 0 ? dot : input.value.length); // typing keeps the extension
   return closed;
@@ -116,7 +115,7 @@ function move(state, entries) {
     title: `Move ${subject(entries)}`,
     message: summary(entries),
     fields: [
-      { name: "directory", label: "Destination directory", list: "nearby", required: true, placeholder: here, hint: "An absolute path, or one relative to this directory. Nothing is replaced." },
+      { name: "directory", label: "Destination directory", list: "nearby", base: here, required: true, placeholder: here, hint: "An absolute path, or one relative to this directory. Nothing is replaced." },
       h("datalist", { id: "nearby" }, nearby.map((value) => h("option", { value }))),
     ],
     action: "Move",
@@ -130,7 +129,7 @@ function move(state, entries) {
 export function createDirectory(state, parent) {
   return formDialog({
     title: "New directory",
-    fields: [{ name: "leaf", label: "Name", required: true }],
+    fields: [{ name: "leaf", label: "Name", base: parent, required: true }],
     action: "Create",
     run: ({ leaf }) => post("directory", { path: join(parent, leaf) }).then((made) => report(state, [["Created ", pathLink(made.path), "."]])),
   });
@@ -159,7 +158,7 @@ async function restoreCopy(state, entry) {
   const value = live === "/" || !may(state, "append", parentOf(live)) ? join(live, snapshot) : isTaken ? suffixed : live;
   await formDialog({
     title: `Restore a copy of ${quoted(live)}`,
-    fields: [{ name: "target", label: "New path", value, required: true, hint: `The copy comes from the snapshot ${quoted(snapshot)}. Nothing is replaced.` }],
+    fields: [{ name: "target", label: "New path", value, base: "/", required: true, hint: `The copy comes from the snapshot ${quoted(snapshot)}. Nothing is replaced.` }],
     action: "Restore a copy",
     async run({ target }) {
       const { path } = await post("versions/copy", { path: entry.path, target });

@@ -2,6 +2,7 @@
 
 import { hasToken } from "./api.js";
 import { h } from "./dom.js";
+import { fieldValue } from "./fields.js";
 import { button, prose } from "./widgets.js";
 
 let serial = 0;
@@ -23,15 +24,28 @@ export function contentDialog({ title, content, actions = [], isLarge = false })
   return dialog;
 }
 
-/** Render {name, label, hint, options, ...attributes}. `options`, as [value, label] pairs, make it a <select>. */
-function field({ label, hint, options, ...attributes }) {
+/**
+ * Render {name, label, hint, options, base, range, ...attributes}. `options`, as [value, label] pairs, make it a
+ * <select>. `base` and `range` are for `fieldValue`.
+ */
+function field({ label, hint, options, base, range, ...attributes }) {
   const id = `dialog-hint-${++serial}`;
   const common = { "aria-describedby": hint ? id : null, ...attributes };
   const control = options
     ? h("select", common, options.map(([value, text]) => h("option", { value, selected: value === attributes.value }, text)))
-    : h("input", { autocomplete: "off", spellcheck: "false", ...common });
+    : h("input", { autocomplete: "off", spellcheck: "false", inputmode: range && "numeric", ...common });
   const isChoice = ["checkbox", "radio"].includes(attributes.type);
   return h("div.field", isChoice ? h("label.choice", control, label) : h("label", label, control), hint && h("p.note", { id }, hint));
+}
+
+/** Return the values of a form by name, with the rule of `fieldValue` applied to its text fields. */
+async function formValues(data, fields) {
+  const values = Object.fromEntries(data);
+  for (const described of fields) {
+    const isText = described?.label && !described.options && !described.type;
+    if (isText && described.name in values) values[described.name] = await fieldValue(values[described.name], described);
+  }
+  return values;
 }
 
 /**
@@ -50,7 +64,7 @@ export function formDialog({ title, message, fields = [], action, isDanger = fal
       alert.hidden = true;
       setRunning(true);
       try {
-        resolve((await run(Object.fromEntries(data), data)) ?? true);
+        resolve((await run(await formValues(data, fields), data)) ?? true);
         dialog.close();
       } catch (error) {
         alert.replaceChildren(...prose(error.message));
@@ -60,8 +74,9 @@ export function formDialog({ title, message, fields = [], action, isDanger = fal
       }
       setRunning(false);
     };
-    // Enter must not confirm a destructive action by accident, so such a dialog starts on Cancel.
-    const cancel = button("Cancel", () => isRunning || dialog.close(), { autofocus: isDanger && !fields.length });
+    // Enter must not confirm a destructive action by accident, so such a dialog starts on Cancel, unless it needs input.
+    const needsInput = fields.some((described) => described?.required);
+    const cancel = button("Cancel", () => isRunning || dialog.close(), { autofocus: isDanger && !needsInput });
     const submit = h(`button.${isDanger ? "danger" : "primary"}`, { autofocus: !isDanger && !fields.length }, action);
     const controls = fields.filter(Boolean).map((one) => (one instanceof Node ? one : field(one)));
     const dialog = open(title, "", h("form", { onsubmit }, h("div.content", message && h("div.message", message), controls, alert), h("footer", cancel, submit)));
