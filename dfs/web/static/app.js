@@ -56,6 +56,22 @@ async function logIn(credential) {
   redraw();
 }
 
+/** Only the dashboard process can end a session, so without its reply the page stays logged in. */
+async function logOut() {
+  try {
+    await api.post("logout");
+  } catch (error) {
+    if (error.code !== "login_required") {
+      const text = `You are not logged out, and the session is still valid: ${error.message}. Try again.`;
+      state.notice = h("p.notice.bad", { role: "alert" }, prose(text));
+      redraw();
+      return;
+    }
+  }
+  history.replaceState(null, "", "/");
+  endSession("");
+}
+
 function route() {
   if (location.hash.startsWith("#login=")) {
     const code = location.hash.slice("#login=".length);
@@ -105,7 +121,6 @@ function page() {
   const health = state.cluster && (isStale ? "unknown" : state.cluster.status.health);
   const failure = errors.cluster ?? errors.session ?? (isClusterView && health === "unreachable" ? null : errors.data);
   const warning = failure?.message ?? (isStale && `the last sample of the cluster is ${duration(state.cluster.age_s)} old`);
-  const logOut = () => api.post("logout").catch(() => null).then(() => (history.replaceState(null, "", "/"), endSession("")));
   document.title = `${health && health !== "healthy" ? `(${health}) ` : ""}${view.title} · ${session.cluster}`;
   return [
     h("header.top",
