@@ -11,10 +11,11 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from dfs import paths
-from dfs.client.calls.batches import Outcome, in_batches, outcomes_of
+from dfs.client.calls.batches import Outcome, delete_all, in_batches, outcomes_of
 from dfs.client.namespace import NamespaceCalls, core_of
 from dfs.client.parallel import Cancellation, in_order
 from dfs.client.plan import located_in
+from dfs.client.read.adoption import adopt
 from dfs.client.read.open_file import DfsFile
 from dfs.client.read.revisions import opening_request
 from dfs.client.write.upload import NO_CALL
@@ -396,6 +397,39 @@ class ObjectTree:
             self._depth,
             lock=lock,
         )
+
+
+# --- for the gateways; these functions are not part of the public API
+
+
+def check_put(client: NamespaceCalls, root: str, key: str, size: int, version: int) -> None:
+    """Raise the error that storing `size` bytes with `ObjectTree.put` would raise now."""
+    core = core_of(client)
+    path = ObjectTree(client, root).path_of(key)
+    request = m.CheckPut(path, len(paths.split(root)), size, core.replication, version != ABSENT, max(0, version))
+    core.ask(request, m.Done)
+
+
+def expire_objects(
+    client: NamespaceCalls, root: str, entries: tuple[m.ExpiredEntry, ...], rules: bytes, skip_trash: bool
+) -> list[Outcome]:
+    """Delete the objects that have not changed. Raise `Conflict` unless `root` still has the lifecycle `rules`."""
+    request = m.ExpireObjects(NO_CALL, entries, len(paths.split(root)), rules, skip_trash)
+    return delete_all(core_of(client).change, request)
+
+
+def expire_versions(
+    client: NamespaceCalls, root: str, entries: tuple[m.DeletedVersion, ...], rules: bytes, skip_trash: bool
+) -> list[Outcome]:
+    """Like `expire_objects`, for versions that are not current, and for delete markers that hide nothing."""
+    request = m.DeleteVersions(NO_CALL, entries, len(paths.split(root)), skip_trash, only_old=True, rules=rules)
+    return delete_all(core_of(client).change, request)
+
+
+def adopt_file(node: NamespaceCalls, file: DfsFile) -> DfsFile:
+    """Return a reader with the cluster secret of `node` for a sealed file that an access key has opened."""
+    core = core_of(node)
+    return adopt(file, core.download, core.key)
 
 
 async def try_stat(client: NamespaceCalls, root: str, key: str) -> FileStatus | None:

@@ -16,9 +16,8 @@ import msgspec
 
 from dfs import paths
 from dfs.client import DfsClient
-from dfs.client.namespace import core_of
+from dfs.client.status import entry_status
 from dfs.errors import InvalidName, LinkLoop, NoAttribute, NotADirectory, NotFound
-from dfs.health.checks.buckets import may_configure as may_configure  # noqa: PLC0414 - exported
 from dfs.http.messages import require_thread
 from dfs.net.parts import BUCKET_XATTRS, FileStatus, Kind, NewAttributes
 
@@ -50,7 +49,7 @@ type SettingTable = Mapping[StoredKind, Setting]
 
 def bucket_status(node: DfsClient, path: str) -> FileStatus:
     """Return the current status of a bucket's directory with its extended attributes, without following a link."""
-    return core_of(node).entry(path, with_xattrs=True)
+    return entry_status(node, path, with_xattrs=True)
 
 
 def overlaps_versioning(client: DfsClient, path: str) -> bool:

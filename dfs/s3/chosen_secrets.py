@@ -10,7 +10,7 @@ from typing import Final
 
 from dfs import paths
 from dfs.client import DfsClient
-from dfs.client.namespace import core_of
+from dfs.client.status import entry_status
 from dfs.errors import DfsError
 from dfs.net.messages import KeyRecord
 from dfs.net.parts import BUCKET_XATTRS
@@ -28,7 +28,7 @@ class ChosenSecrets:
 
     def __init__(self, node: DfsClient) -> None:
         self._node = node
-        xattrs = core_of(node).entry(paths.ROOT, with_xattrs=True).xattrs
+        xattrs = entry_status(node, paths.ROOT, with_xattrs=True).xattrs
         self._generations = {name: int(value) for name, value in xattrs if name.startswith(_PREFIX)}
 
     def generation_of(self, secret: str, key: KeyRecord) -> int:

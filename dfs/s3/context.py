@@ -6,14 +6,15 @@ from dataclasses import dataclass, replace
 
 from dfs import paths
 from dfs.client import DfsClient
-from dfs.client.namespace import core_of
 from dfs.client.objects import ObjectTree
+from dfs.client.status import entry_status
 from dfs.errors import Conflict, LimitExceeded, LinkLoop, NotADirectory, NotFound
+from dfs.health.checks.buckets import may_configure
 from dfs.net.messages import KeyRights, VersioningSettings
 from dfs.net.parts import FileStatus, Kind
 from dfs.net.stamps import NULL_ID
 from dfs.s3.accounts import Account
-from dfs.s3.bucket_settings import BucketSettings, Setting, StoredKind, may_configure
+from dfs.s3.bucket_settings import BucketSettings, Setting, StoredKind
 from dfs.s3.credentials import Credential
 from dfs.s3.denials import Denials
 from dfs.s3.protocol.documents import element, fields
@@ -109,7 +110,7 @@ class Context:
         if not self.account.record.grants.is_ancestor(path):
             path = min(self.account.roots_in(path), default=path)
         try:
-            status = core_of(self.client).entry(path)
+            status = entry_status(self.client, path)
         except NotFound, NotADirectory, LinkLoop:
             return None
         return status if status.kind is Kind.DIRECTORY else None

@@ -20,10 +20,9 @@ from msgspec.structs import replace
 
 from dfs import paths
 from dfs.client import DfsClient
-from dfs.client.calls.batches import Outcome, delete_all
-from dfs.client.namespace import core_of
-from dfs.client.objects import KeyVersion
-from dfs.client.write.upload import NO_CALL
+from dfs.client.calls.batches import Outcome
+from dfs.client.objects import KeyVersion, expire_objects, expire_versions
+from dfs.client.status import file_time_ms
 from dfs.errors import (
     AccessDenied,
     ConfigError,
@@ -35,13 +34,14 @@ from dfs.errors import (
     NotPermitted,
     ReadOnly,
 )
+from dfs.health.checks.buckets import may_configure
 from dfs.net import messages as m
 from dfs.net.directory_keys import is_stored
 from dfs.net.parts import BUCKET_XATTRS, FileStatus, Kind, NewAttributes
 from dfs.rules.formatting import rough_duration
 from dfs.rules.upload_names import UPLOADS, id_of
 from dfs.runtime.log import get_logger
-from dfs.s3.bucket_settings import Setting, bucket_status, may_configure, overlaps_versioning, settings_of
+from dfs.s3.bucket_settings import Setting, bucket_status, overlaps_versioning, settings_of
 from dfs.s3.context import Settings
 from dfs.s3.metrics import ExpiryCounters
 from dfs.s3.protocol.errors import S3Error
@@ -118,7 +118,7 @@ def next_pass(progress: Progress, rules_digest: bytes, day_start_ms: int) -> Pro
 
 def cluster_time_ms(node: DfsClient) -> int:
     """Return the time by which the masters date files. Raise `ConfigError` if this machine's clock is far behind it."""
-    now_ms = core_of(node).ask(m.GetTime(), m.GetTimeReply).time_ms
+    now_ms = file_time_ms(node)
     if (lead_ms := now_ms - int(time.time() * 1000)) > CLOCK_LEAD_MAX_MS:
         raise ConfigError(
             f"the cluster time is {rough_duration(lead_ms)} ahead of the gateway's clock, so nothing expires; correct "
@@ -262,8 +262,7 @@ class Expiry:
     def _delete_objects(self, client: DfsClient, bucket: _Bucket, listed: Iterable[tuple[str, FileStatus]]) -> None:
         if entries := tuple(expired_entries(bucket.rules, bucket.path, listed, self._now_ms(), self._day_ms)):
             self._active_key(bucket)  # the masters would still accept the write right alone, or a grant in the bucket
-            fields = entries, len(paths.split(bucket.path)), bucket.stored_rules, self._settings.skip_trash
-            outcomes = delete_all(core_of(client).change, m.ExpireObjects(NO_CALL, *fields))
+            outcomes = expire_objects(client, bucket.path, entries, bucket.stored_rules, self._settings.skip_trash)
             if count := self._count_deleted(bucket, outcomes):
                 log.info("objects_expired", directory=bucket.path, count=count)
 
@@ -273,9 +272,7 @@ class Expiry:
             for key, status, stamp, _ in expired
         )
         self._active_key(bucket)
-        depth, skip_trash = len(paths.split(bucket.path)), self._settings.skip_trash
-        request = m.DeleteVersions(NO_CALL, entries, depth, skip_trash, only_old=True, rules=bucket.stored_rules)
-        outcomes = delete_all(core_of(client).change, request)
+        outcomes = expire_versions(client, bucket.path, entries, bucket.stored_rules, self._settings.skip_trash)
         # A version may have been locked since the listing, and those of a mirror expire at its source.
         if count := self._count_deleted(bucket, outcomes, NotPermitted.code, ReadOnly.code):
             log.info("noncurrent_versions_expired", directory=bucket.path, count=count)

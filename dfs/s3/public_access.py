@@ -11,9 +11,10 @@ from typing import Final
 
 from dfs import paths
 from dfs.errors import NotFound
+from dfs.health.checks.buckets import may_configure
 from dfs.http.messages import require_thread
 from dfs.s3.accounts import Account, Accounts
-from dfs.s3.bucket_settings import BucketSettings, SettingTable, may_configure
+from dfs.s3.bucket_settings import BucketSettings, SettingTable
 from dfs.s3.protocol import bucket_policy as actions
 from dfs.s3.protocol.bucket_policy import GET_OBJECT, GET_OBJECT_VERSION, LIST_BUCKET, stored_policy
 from dfs.s3.protocol.errors import S3Error

@@ -11,7 +11,7 @@ from typing import Final
 
 from dfs import paths
 from dfs.client import DfsClient
-from dfs.client.namespace import core_of
+from dfs.client.status import entry_status
 from dfs.errors import DfsError, InvalidName, LinkLoop, NotADirectory, NotFound
 from dfs.health.observation import BucketSetting
 from dfs.net.parts import BUCKET_XATTRS, FileStatus
@@ -80,7 +80,7 @@ def _expires_versions(rules: Setting) -> bool:
 
 def gateway_roots(node: DfsClient) -> list[str]:
     """Return the recorded roots and, last because it may hold many files, the default root."""
-    xattrs = core_of(node).entry(paths.ROOT, with_xattrs=True).xattrs
+    xattrs = entry_status(node, paths.ROOT, with_xattrs=True).xattrs
     recorded = {paths.decode_name(value) for name, value in xattrs if name.startswith(_ROOT_PREFIX)}
     return [*sorted(recorded - {paths.ROOT}), paths.ROOT]
 

@@ -16,10 +16,8 @@ import os
 from pathlib import Path
 
 from dfs.client import DfsClient
-from dfs.client.namespace import core_of
+from dfs.client.status import cluster_identity
 from dfs.errors import LocalError
-from dfs.net.messages import GetMasterStatus, GetMasterStatusReply
-from dfs.runtime.clock import Deadline
 from dfs.sync.attributes import SOURCE_XATTR
 from dfs.sync.xattrs import set_local_xattrs
 from dfs.system.extended_attributes import HAS_XATTRS, get_xattr, list_xattrs, set_xattr
@@ -31,7 +29,7 @@ class SourceCluster:
 
     def __init__(self, client: DfsClient, target: Path) -> None:
         self._target = Path(os.path.realpath(target))
-        self._identity = _identity(client)
+        self._identity = cluster_identity(client) if isinstance(client, DfsClient) else None  # it has no masters
         self._recorded: bytes | None = None
         self._location = self._target, SOURCE_XATTR  # the directory and the attribute that have the record
         for location in self._location, (self._target.parent, _name_in_parent(self._target)):
@@ -84,11 +82,3 @@ def _record_in_parent(target: Path, value: bytes) -> bool:
     except OSError:
         return False
     return True
-
-
-def _identity(client: object) -> int | None:
-    """Return the cluster's identity, or None for a client without masters."""
-    if not isinstance(client, DfsClient):
-        return None
-    core = core_of(client)
-    return core.masters.call(GetMasterStatus(), GetMasterStatusReply, Deadline.after(core.timeout_s)).identity

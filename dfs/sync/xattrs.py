@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from dfs.client import DfsClient
-from dfs.client.namespace import core_of
+from dfs.client.status import entry_status
 from dfs.errors import Conflict, InvalidArgument, LocalError
 from dfs.net.attributes import removal
 from dfs.net.parts import PORTABLE_XATTR, FileStatus, NewAttributes
@@ -94,7 +94,7 @@ def set_remote_xattrs(client: DfsClient, path: str, changes: XattrChanges, *, fo
         client.set_attributes(path, new, follow_symlinks=follow_symlinks)
     if PORTABLE_XATTR not in changes:
         return
-    status = client.stat(path, with_xattrs=True) if follow_symlinks else core_of(client).entry(path, with_xattrs=True)
+    status = client.stat(path, with_xattrs=True) if follow_symlinks else entry_status(client, path, with_xattrs=True)
     name = basename(status.path)
     if not portable.is_converted(status, encoded := changes[PORTABLE_XATTR]):
         new = NewAttributes(xattrs=removal([PORTABLE_XATTR]) if encoded is None else ((PORTABLE_XATTR, encoded),))

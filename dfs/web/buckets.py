@@ -17,12 +17,12 @@ from dfs.client.object_metadata.record import metadata_of
 from dfs.client.status import entry_status
 from dfs.documents import Json, file_json
 from dfs.errors import NotFound
-from dfs.health.checks.buckets import why_inactive
+from dfs.health.checks.buckets import may_configure, why_inactive
 from dfs.health.observation import BucketSetting
 from dfs.http.auditing import ForwardingClient
 from dfs.net.messages import KeyRecord
 from dfs.net.parts import FileStatus, Kind
-from dfs.s3.bucket_settings import BucketSettings, Setting, SettingKind, bucket_status, may_configure, settings_of
+from dfs.s3.bucket_settings import BucketSettings, Setting, SettingKind, bucket_status, settings_of
 from dfs.s3.protocol import cors, lifecycle
 from dfs.s3.protocol.bucket_policy import Policy, stored_policy
 from dfs.s3.protocol.errors import S3Error

@@ -2,11 +2,9 @@
 
 from dfs.client.appender import Appender, finish_appending
 from dfs.client.plan import ServerHealth
-from dfs.client.read.adoption import adopt
 from dfs.client.read.chunks import ReplicaReader
 from dfs.client.read.download import Download
 from dfs.client.read.local_replicas import LocalReplicas
-from dfs.client.read.open_file import DfsFile
 from dfs.client.rpc.connections import ChannelPool, ClusterAccess, ReadRules
 from dfs.client.rpc.masters import Calls, Masters
 from dfs.client.write.allocation import ChunkReserve
@@ -31,7 +29,7 @@ class Transfers:
         stale_ms: int,
         reads: ReadRules,
     ) -> None:
-        self._key, self._pool, self._masters, self._timeout_s = key, pool, masters, timeout_s
+        self._pool, self._masters, self._timeout_s = pool, masters, timeout_s
         is_local = reads.local and not access.uses_key and not access.proxy and pool.link.bandwidth is None
         self._local = LocalReplicas(key, is_used=is_local, timeout_s=timeout_s)
         health = ServerHealth()
@@ -52,10 +50,6 @@ class Transfers:
             inode=inode,
             seen=seen,
         )
-
-    def adopt(self, file: DfsFile) -> DfsFile:
-        """Return a reader with this client's cluster secret for a sealed file that an access key has opened."""
-        return adopt(file, self.download, self._key)
 
     def close(self) -> None:
         """Flush open appenders, and close the local replica files."""

@@ -16,7 +16,7 @@ from dfs import paths
 from dfs.client.calls.attributes import as_copy
 from dfs.client.object_metadata import digests
 from dfs.client.object_metadata.record import PARTS_MAX, Metadata, metadata_of, part_runs
-from dfs.client.objects import ABSENT, FileRange, ObjectTree
+from dfs.client.objects import ABSENT, FileRange, ObjectTree, check_put
 from dfs.errors import AlreadyExists, Conflict, DfsError, NotFound
 from dfs.http.messages import Response
 from dfs.net.messages import ErrorReply, KeyRecord, KeyRights
@@ -29,7 +29,6 @@ from dfs.s3.handlers.locks import requested_lock
 from dfs.s3.handlers.writes import (
     ATTEMPTS_MAX,
     Source,
-    check_put,
     digests_of,
     store,
     with_source,
@@ -87,7 +86,7 @@ def create_multipart_upload(context: Context) -> Response:
         if request.key.endswith("/"):
             context.require_bucket()
         else:
-            check_put(context, context.bucket, request.key, 0, revision)
+            check_put(context.client, context.bucket.root, request.key, 0, revision)
     upload_id = new_upload_id(now_ms, context.account.record.key_id)
     directory = _upload_key(context, _bases(context, context.account.reload())[0], upload_id)
     context.bucket.put(directory, b"", attributes=upload.attributes(), version=ABSENT)

@@ -12,10 +12,9 @@ from urllib.parse import urlencode
 
 from dfs import paths
 from dfs.client import DfsFile
-from dfs.client.namespace import core_of
 from dfs.client.object_metadata.record import STANDARD_HEADERS, Metadata, is_valid_header, metadata_of
 from dfs.client.object_metadata.stored_tags import tags_of
-from dfs.client.objects import try_open, try_stat
+from dfs.client.objects import adopt_file, try_open, try_stat
 from dfs.client.read.open_file import inline_bytes
 from dfs.errors import NotFound
 from dfs.http.messages import Continuation, Response
@@ -102,7 +101,7 @@ def _download(context: Context, file: DfsFile, response: Response, selected: ran
     Reads at an offset start no readahead, so the file holds nothing that must be closed.
     """
     if len(selected) >= REOPEN_SIZE:
-        file = core_of(context.account.node).transfers.adopt(file)
+        file = adopt_file(context.account.node, file)
     if len(selected) <= PIECE_SIZE_MIN:
         response.body = file.read_at(selected.start, len(selected))
     else:

@@ -8,10 +8,10 @@ from contextlib import suppress
 from typing import Final
 
 from dfs.errors import Conflict, NotFound
+from dfs.health.checks.buckets import may_configure
 from dfs.http.messages import Response
 from dfs.net.messages import DefaultRetention, VersioningState
 from dfs.net.stamps import NULL_ID, stamp_of, version_path
-from dfs.s3.bucket_settings import may_configure
 from dfs.s3.context import Context
 from dfs.s3.protocol.documents import DOCUMENT_SIZE_MAX, document, fields, malformed, parse_document
 from dfs.s3.protocol.errors import S3Error, not_implemented

@@ -8,17 +8,14 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dfs import paths
 from dfs.client.calls.attributes import as_copy
-from dfs.client.namespace import core_of
 from dfs.client.object_metadata import digests
 from dfs.client.object_metadata.record import Metadata, metadata_of
 from dfs.client.object_metadata.stored_tags import Tags, tags_of
-from dfs.client.objects import ABSENT, FileRange, ObjectTree
+from dfs.client.objects import ABSENT, FileRange, ObjectTree, check_put
 from dfs.errors import AlreadyExists, Conflict, QuotaExceeded
 from dfs.http.messages import Response
 from dfs.http.pieces import PIECE_SIZE
-from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind
 from dfs.net.stamps import VersionLock
 from dfs.s3.context import Context
@@ -84,7 +81,7 @@ def store(
             status = tree.put(key, content, attributes=received().attributes(tags), version=revision, lock=lock)
         return status, received()
     if (size := payload.declared_size or 0) <= BODY_SIZE_MAX:  # else `pieces` refuses it
-        check_put(context, tree, key, size, revision)
+        check_put(context.client, tree.root, key, size, revision)
     writer = tree.create(key, version=revision, buffer_size=BUFFER_SIZE, lock=lock)
     writer.is_checked = size > SMALL_SIZE  # a body of unknown size was checked as if it were empty
     try:
@@ -104,19 +101,13 @@ def _checked_if_full(context: Context, tree: ObjectTree, key: str, size: int, re
     """Check a small put first if a quota has refused the last one. Refused chunks take space until they expire."""
     full_trees = context.account.full_trees
     if tree.root in full_trees:
-        check_put(context, tree, key, size, revision)
+        check_put(context.client, tree.root, key, size, revision)
     try:
         yield
     except QuotaExceeded:
         full_trees.add(tree.root)
         raise
     full_trees.discard(tree.root)
-
-
-def check_put(context: Context, tree: ObjectTree, key: str, size: int, revision: int) -> None:
-    """Raise the error that the commit of `size` bytes would raise now."""
-    core, depth = core_of(context.client), len(paths.split(tree.root))
-    core.ask(m.CheckPut(tree.path_of(key), depth, size, core.replication, revision != ABSENT, max(0, revision)), m.Done)
 
 
 def unconditional_revision(context: Context) -> int:

@@ -16,7 +16,7 @@ from typing import Final
 
 from dfs import paths
 from dfs.client import DfsClient
-from dfs.client.namespace import core_of
+from dfs.client.status import entry_status
 from dfs.errors import InvalidName, LinkLoop, NotADirectory, NotFound
 from dfs.http.messages import require_thread
 from dfs.net.parts import Kind
@@ -61,7 +61,7 @@ class VirtualHosts:
     def _is_bucket(self, name: str, _period: int) -> bool:
         require_thread()
         try:
-            return core_of(self._node).entry(paths.join(self._root, name)).kind is Kind.DIRECTORY
+            return entry_status(self._node, paths.join(self._root, name)).kind is Kind.DIRECTORY
         except NotFound, NotADirectory, LinkLoop, InvalidName:
             return False
 

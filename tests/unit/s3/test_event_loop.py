@@ -11,7 +11,7 @@ import pytest
 from botocore.auth import S3SigV4Auth, S3SigV4QueryAuth
 from botocore.awsrequest import AWSRequest
 
-from dfs.client.namespace import core_of
+from dfs.client.objects import adopt_file
 from dfs.client.rpc import leader_channel
 from dfs.errors import Conflict
 from dfs.http.messages import Request, Response, ShareFull
@@ -161,11 +161,11 @@ def test_the_cluster_secret_reads_only_the_file_that_the_key_opened(worker):
         transaction.put(b"s" * 10_000, "/secret")
     record = client.keys.create("narrow", "/b", "read")
     with client.as_key(record) as narrow, narrow.open("/b/mine") as file:
-        assert core_of(client).transfers.adopt(file).read_at(0, 20_000) == b"m" * 10_000
+        assert adopt_file(client, file).read_at(0, 20_000) == b"m" * 10_000
         client.delete("/b/mine")
         client.symlink("/secret", "/b/mine")
         with pytest.raises(Conflict):
-            core_of(client).transfers.adopt(file).read_at(0, 1)
+            adopt_file(client, file).read_at(0, 1)
 
 
 def test_a_request_in_the_event_loop_counts_towards_its_share(worker):
