@@ -106,14 +106,17 @@ class Cli:
         """The directory that contains all that the credential can see: the default of the commands that survey."""
         return paths.ROOT if self.find_key_file() is None else top_directory(self.namespace.grants())
 
-    def trees(self, path: str) -> list[str]:
-        """Return `path`, or if it only leads to grants of the access key, those that exist and have the list right."""
+    def trees(self, path: str, failures: Failures) -> list[str]:
+        """Return `path`, or if it only leads to grants of the access key, those that exist and have the list right.
+
+        Each grant without that right is a failure, because the command's result lacks it.
+        """
         grants = None if self.find_key_file() is None else self.namespace.grants()
         if grants is None or grants.rights_at(path) or not grants.is_ancestor(path):
             return [path]
         listed, found = grants.roots(KeyRights.LIST, below=path), []
         for root in sorted({*grants.roots(below=path)}.difference(listed)):
-            self.warn_once(f"{paths.shown(root)} is omitted, because the access key lacks the list right there")
+            failures.add(AccessDenied(f"{paths.shown(root)} is omitted: the access key lacks the list right there"))
         for root in listed:
             with suppress(AccessDenied):  # the directory does not exist
                 found.append(self.namespace.stat(root).path)

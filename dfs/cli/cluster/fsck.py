@@ -75,18 +75,21 @@ def fsck_command(
 
     Exit codes: 0 healthy, 1 NOT healthy but all data is readable, 7 NOT healthy and some chunk is missing or damaged.
     Misplaced chunks alone are reported as NOT healthy, but with exit code 0. Files whose replication factor is 1 are
-    named on stderr, and count as healthy.
+    named on stderr, and count as healthy. If an access key may not list one of its directories below PATH, the others
+    are checked, and the exit code is at least 1.
     """
     found = expand(cli, cli.top if path is None else path)
     if len(found) > 1:
         raise InvalidArgument(f"the pattern {path!r} matches {len(found)} paths; fsck checks one tree at a time")
     root = found[0].path
+    failures = cli.failures()
+    trees = cli.trees(root, failures)
     status, singles = cli.client.cluster_status(), _SingleCopies()
     layout = reported_layout(status)
     totals, raised_count, earlier = Totals(), 0, MemberFindings()
     names_versions = False
     printer = (_JsonPrinter if as_json else _Printer)(root, with_files, with_blocks or with_locations, with_locations)
-    inspection, trees = cli.client.inspection, cli.trees(root)
+    inspection = cli.client.inspection
     try:
         if with_snapshots:
             snapshots = cli.client.snapshots
@@ -118,6 +121,7 @@ def fsck_command(
         _report_unlisted(cli.client.cluster_status(), has_singles=bool(singles.count), with_snapshots=with_snapshots)
     if any(count for problem, count in totals.problems.items() if problem is not Problem.MISPLACED):
         raise click.exceptions.Exit(exit_codes.EXIT_FAILED if totals.is_readable else exit_codes.EXIT_DATA_MISSING)
+    failures.finish()
 
 
 def _report_unlisted(status: GetClusterStatusReply, *, has_singles: bool, with_snapshots: bool) -> None:

@@ -112,7 +112,8 @@ def test_listings_of_settings_cover_all_grants(admin, ada):
     ada("rm /home/ada/d/f /p/atlas/d/f")
     admin.run("dfs key grant ada /gone --rights list", "dfs rmdir /gone", "dfs key grant ada /drop --rights append")
     both = ["/home/ada", "/p/atlas"]
-    assert ada.paths("quota ls") == ada.paths("quota ls -e") == both
+    assert ada.paths("quota ls") == both
+    assert [*ada.paths("quota ls -e /home"), *ada.paths("quota ls -e /p")] == both
     assert ada.paths("snapshot schedule ls", "directory") == both
     assert sorted({*ada.paths("snapshot ls", "directory")}) == both
     assert {*ada.paths("trash ls")} >= {*FILES[:2]}
@@ -129,7 +130,9 @@ def test_a_grant_without_the_list_right_affects_only_itself(admin, ada):
     (ada.folder / "up/f").write_text("new")
     assert "/p/drop" in ada("sync -a dfs:/ synced", 1)
     assert len([*(ada.folder / "synced").rglob("f")]) == 3
-    assert "'/p/drop' is omitted" in ada("fsck", is_noted=True)
+    assert "'/p/drop' is omitted" in ada("fsck", 1)
+    assert "'/p/drop' is omitted" in ada("quota ls --effective /p", 1)
+    assert "is healthy" in ada("fsck /p/atlas")
     admin.run("dfs key grant ada /p/log --rights list,append")
     ada("sync -a up dfs:/p/log")
     assert ada.paths("ls /*/a*/*/f") == [*FILES[:2]]
