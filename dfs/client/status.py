@@ -13,7 +13,8 @@ def entry_status(client: NamespaceCalls, path: str, *, with_xattrs: bool = False
 
 def resolved_status(client: NamespaceCalls, path: str) -> FileStatus:
     """Return a status whose path has no symbolic links. `stat` returns the path as it was given."""
-    return core_of(client).ask(m.Stat(path), m.StatReply).status
+    core = core_of(client)
+    return core.look(m.Stat(path, core.stale_ms), m.StatReply).status
 
 
 def file_time_ms(node: NamespaceCalls) -> int:

@@ -4,8 +4,9 @@ The masters keep no totals by owner, so the client adds up listings. Entries cou
 """
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from dataclasses import asdict, dataclass
+from functools import cache
 
 from dfs.cli import output
 from dfs.cli.context import Cli
@@ -14,7 +15,9 @@ from dfs.cli.files.traversal import walk
 from dfs.cli.files.version_space import roots_in
 from dfs.cli.operands import Operand, statuses
 from dfs.cli.owners import user_name
+from dfs.client.status import resolved_status
 from dfs.net.parts import FileStatus, Kind
+from dfs.paths import ROOT, SNAPSHOTS, basename, join, parent
 
 
 @dataclass(slots=True)
@@ -38,7 +41,7 @@ def print_usage_by_owner(cli: Cli, paths: Iterable[str], *, with_total: bool, hu
     """Print one row for each owner in all `paths`, largest first, and then what their totals have beyond that."""
     failures, expected = cli.failures(), Usage()
     owners: defaultdict[int, Usage] = defaultdict(Usage)
-    for operand, status in statuses(cli, paths, failures):
+    for operand, status in _outermost(cli, paths, failures):
         expected.size += status.size
         expected.stored_size += status.stored_size
         expected.names += status.file_count + status.directory_count + (status.kind is Kind.FILE)
@@ -56,6 +59,28 @@ def print_usage_by_owner(cli: Cli, paths: Iterable[str], *, with_total: bool, hu
         old = "old versions, which --stale cannot list" if cli.stale_s else "old versions that cannot be listed"
         report(cli.command, f"(unknown) stands for {old}, unreadable directories, or files that changed meanwhile")
     failures.finish()
+
+
+def _outermost(cli: Cli, paths: Iterable[str], failures: Failures) -> list[tuple[Operand, FileStatus]]:
+    """Return the operands without those that another one repeats or contains, even through a symbolic link."""
+    resolve = cache(lambda path: resolved_status(cli.client, path).path)
+    found: dict[str, tuple[Operand, FileStatus]] = {}
+    for operand, status in statuses(cli, paths, failures):
+        with failures.catch():
+            if operand.listed and not operand.listed.link:  # the matches of a pattern share one request
+                found[join(resolve(parent(operand.path)), basename(operand.path))] = operand, status
+            else:
+                found[resolve(operand.path)] = operand, status
+    return [found[path] for path in found if not _is_inside(path, found)]
+
+
+def _is_inside(path: str, directories: Container[str]) -> bool:
+    """Whether the totals of one of the directories include a path below it. They do not include snapshots."""
+    while path != ROOT and basename(path) != SNAPSHOTS:
+        path = parent(path)
+        if path in directories:
+            return True
+    return False
 
 
 def _add_tree(cli: Cli, owners: defaultdict[int, Usage], top: Operand, status: FileStatus, failures: Failures) -> None:

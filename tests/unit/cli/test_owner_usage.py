@@ -112,6 +112,24 @@ def test_options_and_several_paths(admin, top):
     assert f"{top}/missing" in dfs.error("du", "--by-owner", top, f"{top}/missing")
 
 
+def test_overlapping_paths_count_once(admin, top):
+    put(admin, f"{top}/a/b/f", 100, ANN)
+    put(admin, f"{top}/ab/f", 7, BOB)
+    admin.symlink("a", f"{top}/alias")
+    admin.symlink("../ab", f"{top}/a/outside")
+    admin.snapshots.create(f"{top}/a", "kept")
+
+    def sizes(*names):
+        rows = by_owner(admin, *(f"{top}/{name}" for name in names))
+        return {uid: size for uid, size, *_ in rows if size}
+
+    for names in ("a a", "a a/b", "a/b/f a", "alias a/b", "a alias/b/*", "a/b/f alias/b/f"):
+        assert sizes(*names.split()) == {ANN: 100}, names
+    assert by_owner(admin, top, f"{top}/*") == by_owner(admin, top)
+    assert sizes("a", "ab") == sizes("a", "a/outside") == {ANN: 100, BOB: 7}
+    assert sizes("a", "a/.snapshot/kept", "a/.snapshot/kept/b") == {ANN: 200}
+
+
 @pytest.fixture
 def member(admin, top):
     """Yield the client of a key that has two of the three directories in `top`. One of them has an old version."""
