@@ -525,7 +525,9 @@ class DfsClient(NamespaceCalls):
     def get_many(
         self, pages: Iterable[Any], events: UnpackEvents | None = None, *, overwrite: bool = True
     ) -> dict[str, bytes] | None:
-        """Read many files and return their contents by path; `pages` comes from `locate_many`. Raise the first error.
+        """Read many files and return their contents by path. Without `events`, `pages` holds the paths of the files.
+
+        The first error is raised; `read_many` continues after one.
 
         With `events`, download to local files instead. `pages` then holds pairs of a `locate_many` page and the
         `UnpackItem` list to download from it; every item must satisfy `dfs.client.unpacking.is_packable`. Each local

@@ -13,6 +13,7 @@ import pytest
 
 from dfs.client import DfsClient
 from dfs.client.settings import Settings
+from dfs.client.unpacking import UnpackEvents, UnpackItem, is_packable
 from dfs.errors import (
     AlreadyExists,
     ConfigError,
@@ -204,6 +205,20 @@ def test_put_many_preserves_mtimes_for_all_sizes(client: DfsClient, tmp_path: Pa
     files = {f"/timed/{name}": tmp_path / name for name in ("small", "large")}
     client.put_many(files, parents=True, keeps_time=True)
     assert [status.mtime_ms for status in client.list("/timed")] == [5000, 5000]
+
+
+def test_get_many_takes_paths_or_with_events_located_pages(client: DfsClient, tmp_path: Path) -> None:
+    files = {"/documented/a": b"1", "/documented/b": b"2"}
+    client.put_many(files, parents=True)
+    assert client.get_many(path for path, _ in client.walk("/documented")) == files
+
+    pages = []
+    for page in client.locate_many("/documented"):
+        packable = filter(is_packable, page.files)
+        pages.append((page, [UnpackItem(file, f"/documented/{file.path}", tmp_path / file.path) for file in packable]))
+    fetched: list[UnpackItem] = []
+    client.get_many(pages, UnpackEvents(fetched.append, lambda _, error: pytest.fail(str(error)), pytest.fail))
+    assert {item.path: item.target.read_bytes() for item in fetched} == files
 
 
 def test_get_many_follows_symlinks(client: DfsClient) -> None:
