@@ -1,7 +1,7 @@
 """`pull`: check the mirror, choose the snapshots, repeat attempts that were overtaken, verify, and apply retention."""
 
 from collections.abc import Mapping
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import count
@@ -12,6 +12,9 @@ from msgspec.structs import asdict, replace
 from dfs import errors
 from dfs.client import DfsClient
 from dfs.client.api.snapshots import name_for_now
+from dfs.client.core import Core
+from dfs.client.filesystem import client_of
+from dfs.client.namespace import core_of
 from dfs.mirror import guards
 from dfs.mirror.attempt import SAVED_MAX, Attempt, OutdatedError
 from dfs.mirror.history import History, taken_ms
@@ -94,8 +97,8 @@ def pull(
     """Make the target directory equal to the source's newest snapshot, and take the same snapshot there.
 
     `source` needs the rights read and list, and `target` the cluster secret. After an error, call this again to resume.
-    `rate` limits file data, in bytes per second. `force` allows a target that was promoted, has another source or has
-    unrelated files.
+    `rate` limits the traffic with the source, in bytes per second. `force` allows a target that was promoted, has
+    another source or has unrelated files.
 
     `retention` and `max_age_s` stay in effect for later pulls. A mapping such as `{"weekly": 52}` changes only the
     periods that it names, whereas a `Retention` sets all four, by default to 0.
@@ -112,10 +115,16 @@ def pull(
         raise errors.InvalidArgument(
             "the rate and retention must be integers from 0, and the maximum age from 1 second"
         )
-    sites = Site(source, source_directory, "source"), Site(target, target_directory, "target")
-    puller = _Puller(*sites, rate, _Settings(counts, max_age_s), events)
-    puller.prepare(force=force)
-    return puller.run(verify=verify)
+    with _limited(source, rate) if rate else nullcontext(source) as remote:
+        sites = Site(remote, source_directory, "source"), Site(target, target_directory, "target")
+        puller = _Puller(*sites, rate, _Settings(counts, max_age_s), events)
+        puller.prepare(force=force)
+        return puller.run(verify=verify)
+
+
+def _limited(client: DfsClient, rate: int) -> DfsClient:
+    """Return a new client with the same settings, whose connections share a bandwidth limit."""
+    return client_of(Core(client.access, bandwidth_max=rate, **core_of(client).options))
 
 
 def _concerns_snapshot(error: errors.DfsError) -> bool:

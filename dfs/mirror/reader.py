@@ -1,7 +1,6 @@
-"""Read files of the source within the bandwidth limit, and count the bytes."""
+"""Read files of the source in slices, and count the bytes."""
 
 import threading
-import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Final
@@ -17,24 +16,23 @@ from dfs.errors import ChunkNotFound, Conflict, ConnectionFailed, DeadlineExceed
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus
 from dfs.paths import shown
+from dfs.rules.checksum import BLOCK_SIZE
 from dfs.rules.grouping import grouped
-from dfs.rules.token_bucket import TokenBucket
 
 SLICE_SIZE_MAX: Final = 32 * 1024 * 1024  # bytes that are requested together
-SLICE_SIZE_MIN: Final = 16 * 1024
-SLICE_S: Final = 0.25  # under a bandwidth limit, a slice takes this long
+SLICE_SIZE_MIN: Final = 256 * 1024  # a read transfers whole blocks, so smaller slices would waste the bandwidth
 
 
 class SourceReader:
-    """Thread-safe. `rate` is in bytes per second, and 0 is unlimited.
+    """Thread-safe. `rate` is the bandwidth limit of `core` in bytes per second, or 0. A slice then takes a second.
 
     Every read checks the revision of its file, because a snapshot can be replaced by another of the same name.
     """
 
     def __init__(self, core: Core, rate: int, progress: Callable[[int], None]) -> None:
         self._core, self._progress = core, progress
-        self._bucket, self._lock = TokenBucket(rate), threading.Lock()
-        self.slice_size = min(SLICE_SIZE_MAX, max(SLICE_SIZE_MIN, int(rate * SLICE_S))) if rate else SLICE_SIZE_MAX
+        self._lock = threading.Lock()
+        self.slice_size = min(SLICE_SIZE_MAX, max(SLICE_SIZE_MIN, rate - rate % BLOCK_SIZE)) if rate else SLICE_SIZE_MAX
         self.received_size = 0
         self._has_lost_chunks = False  # after one timeout, chunks without a live replica fail at once
 
@@ -102,20 +100,14 @@ class SourceReader:
     def _slices[T](
         self, items: Iterable[T], size_of: Callable[[T], int], cancellation: Cancellation
     ) -> Iterator[list[T]]:
-        """Yield each group of items when the limit allows reading it, and count it afterwards."""
+        """Yield each group of items that is read together, and count it afterwards."""
         for group in grouped(items, size_of, self.slice_size):
-            size = sum(map(size_of, group))
-            while wait_s := self._take(size, cancellation):
-                time.sleep(min(wait_s, SLICE_S))
+            cancellation.check()
             yield group
+            size = sum(map(size_of, group))
             with self._lock:
                 self.received_size += size
                 self._progress(size)
-
-    def _take(self, size: int, cancellation: Cancellation) -> float:
-        cancellation.check()
-        with self._lock:
-            return self._bucket.take(size, time.monotonic())
 
 
 def by_extent(file: DfsFile, whole: range) -> Iterator[tuple[Located, range]]:

@@ -27,7 +27,7 @@ from dfs.net.parts import NewChunk, NewExtent
 from dfs.rules.small_data import PACK_SIZE
 
 CONCURRENT_BATCHES: Final = 3  # each holds up to one chunk in memory
-SLICES_PER_BATCH: Final = 16  # under a bandwidth limit, this bounds the time that an interruption loses
+SLICES_PER_BATCH: Final = 4  # under a bandwidth limit, this bounds the time that an interruption loses
 
 
 class _Stored(NamedTuple):

@@ -26,6 +26,7 @@ from dfs.rules.formatting import names_text, shell_quote
 from dfs.system.signals import handled
 
 REPORT_S: Final = 60.0  # between two lines of progress, if stderr is not a terminal
+BWLIMIT_HELP: Final = "Receive at most RATE per second, such as 10M. A plain number means KiB, and 0 no limit."
 _COUNT: Final = Count(min=0)
 
 
@@ -36,9 +37,7 @@ _COUNT: Final = Count(min=0)
 @click.option("--follow", is_flag=True, help="Keep pulling new snapshots, and retry after errors.")
 @click.option("--interval", "interval_s", type=Duration(), default="30s", help="With --follow (default: 30s).")
 @click.option("--verify", is_flag=True, help="Compare both snapshots in full, and copy again what differs.")
-@click.option(
-    "--bwlimit", "rate", type=Rate(), default=0, help="File data per second, such as 10M. A plain number means KiB."
-)
+@click.option("--bwlimit", "rate", type=Rate(), default=0, help=BWLIMIT_HELP)
 @click.option("--max-age", "max_age_s", type=Duration(), help="Report a mirror older than this (default: 26h).")
 @click.option("--keep", "last", type=_COUNT, metavar="N", help="Keep the last N pulled snapshots.")
 @click.option("--hourly", type=_COUNT, metavar="N", help="Keep the first snapshot of N hours.")

@@ -1,16 +1,17 @@
 """The requests and the file data of a pull follow the change."""
 
 import os
+from collections import Counter
 from types import SimpleNamespace
 
 import pytest
 
 from dfs.master.state.queries import differences
 from dfs.master.state.tree.namespace import Namespace
-from dfs.mirror import reader
 from dfs.mirror.items import Item
 from dfs.mirror.transfer import Transfer
 from dfs.net import messages as m
+from dfs.net.blocking.pacing import SLICE_S, Pacer
 from tests.support.in_process.mirror import Killed
 
 pytestmark = [pytest.mark.long, pytest.mark.guarantee("A pull costs what changed")]
@@ -101,13 +102,20 @@ def test_without_a_common_snapshot_only_changed_files_are_sent(sites):
     assert (result.base, result.received_size) == ("", 3)
 
 
-def test_the_bandwidth_limit_covers_small_and_large_files(sites, monkeypatch):
-    waits = []
-    monkeypatch.setattr(reader, "time", SimpleNamespace(monotonic=lambda: sum(waits), sleep=waits.append))
-    monkeypatch.setattr("dfs.mirror.transfer.CONCURRENT_BATCHES", 1)
+def test_the_bandwidth_limit_covers_all_that_the_source_sends(sites, monkeypatch):
+    paced = Counter()
+
+    def consume(pacer, size):
+        assert size <= 100_000 * SLICE_S
+        paced[pacer] += size
+        return size
+
+    monkeypatch.setattr(Pacer, "consume", consume)
     sites.source.put_many({f"{sites.root}/{n}": bytes(10_000 if n else 300_000) for n in range(31)})
     assert sites.mirror(rate=100_000).received_size == 600_000
-    assert 6 - reader.SLICE_S <= sum(waits) <= 6
+    sent_size, received_size = sorted(paced.values())
+    assert sent_size < 50_000, "the target is not limited"
+    assert 600_000 < received_size < 1_500_000, "a read transfers whole blocks, but no block many times"
 
 
 def test_hard_links_cost_the_masters_linear_time(sites, monkeypatch):
