@@ -15,25 +15,19 @@ import { link, prose } from "./widgets.js";
 
 const LISTED_MAX = 8; // names in a confirmation
 const OUTAGES = ["offline", "login_required", "no_quorum", "deadline_exceeded", "outcome_unknown", "connection_failed"];
-let shownIn = null; // the state that has the notice of `report`
 
 export const pathLink = (path, label = path) => h("a", { href: link("files", { path }) }, name(label));
 export const quoted = (text) => `“${name(text)}”`;
 const isVersioned = ({ data }, { path }) => Boolean(data?.versioning ?? data?.history ?? data?.versioned?.some((root) => root.path === path));
 const subject = (entries) => (entries.length === 1 ? quoted(entries[0].name) : count(entries.length, "item"));
 
-/** Show the outcome of a change above the view, and load the view again. */
+/** Show the outcome of a change in a notice, and load the view again. */
 export function report(state, successes, failures = []) {
-  shownIn = state;
-  state.notice = h("div.outcome",
+  state.notice = h("div",
     successes.map((text) => h("p.notice.good", { role: "status" }, text)),
-    failures.map((text) => h("p.notice.bad", { role: "alert" }, text)),
-    h("button.dismiss", { type: "button", "aria-label": "Dismiss" }, "×"));
+    failures.map((text) => h("p.notice.bad", { role: "alert" }, text)));
   redraw(true);
 }
-
-// The page shows a copy of the notice, which has no handlers.
-addEventListener("click", ({ target }) => target.matches(".dismiss") && ((shownIn.notice = null), redraw()));
 
 /** Apply `change` to each entry, and return [[entry, result]] and the error messages. Throw if every change fails. */
 async function changeEach(entries, verb, change) {

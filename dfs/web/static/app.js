@@ -6,6 +6,7 @@ import { h, patch, redraw } from "./dom.js";
 import { files, trash } from "./files.js";
 import { duration } from "./format.js";
 import { keys } from "./keys.js";
+import { isAiming } from "./pointer.js";
 import { quotas } from "./quotas.js";
 import { snapshots } from "./snapshots.js";
 import * as uploads from "./uploads.js";
@@ -20,13 +21,14 @@ const views = () => (state.session.is_operator ? OPERATOR_VIEWS : state.session.
 const accessOf = (session) => JSON.stringify(session?.grants); // when it changes, the loaded data is out of date
 const pending = {}; // by key of `state`, the newest request in progress
 
-/** Fetch `state[key]`. The result of a request that a newer one has superseded is ignored. */
-async function load(key, fetcher) {
+/** Fetch `state[key]`. The result is ignored if a newer request has superseded it, or if `isUnwanted()` by then. */
+async function load(key, fetcher, isUnwanted = () => false) {
   const mine = (pending[key] = Promise.resolve(fetcher()));
   const [value, error] = await mine.then((found) => [found], (caught) => [state[key], caught]);
   if (pending[key] !== mine) return;
   delete pending[key];
   if (error?.code === "login_required") return endSession(error.message);
+  if (!error && isUnwanted()) return;
   const access = accessOf(state.session);
   [state[key], state.errors[key]] = [value, error];
   if (state.session && (accessOf(state.session) !== access || !Object.values(views()).includes(state.view))) route();
@@ -35,7 +37,12 @@ async function load(key, fetcher) {
 
 const loadSession = () => api.hasToken() && load("session", () => api.get("session"));
 const loadCluster = () => state.session?.is_operator && load("cluster", () => api.get("cluster"));
-const loadData = () => state.session && load("data", () => state.view.load?.(state));
+const loadData = (isUnwanted) => state.session && load("data", () => state.view.load?.(state), isUnwanted);
+
+function pollData() {
+  if (state.errors.data) loadData();
+  else if (!state.view?.isLoadedOnce) loadData(isAiming);
+}
 
 function endSession(message) {
   api.forgetToken();
@@ -114,6 +121,19 @@ function toggleTheme() {
   localStorage.setItem("theme", (root.dataset.theme = isDark ? "light" : "dark"));
 }
 
+function dismissNotice() {
+  state.notice = null;
+  redraw();
+}
+
+/** Render a warning that lasts as long as its cause, and the outcome of the user's last action. */
+function notices(warning) {
+  const dismiss = button("×", dismissNotice, { class: "dismiss", "aria-label": "Dismiss" });
+  return h("div.notices",
+    warning && h("p.notice.bad", { role: "alert" }, prose(warning)),
+    state.notice && h("div.outcome", state.notice.cloneNode(true), dismiss));
+}
+
 function page() {
   const { session, view, errors } = state;
   const isClusterView = Object.values(CLUSTER_VIEWS).includes(view);
@@ -130,7 +150,7 @@ function page() {
       h("div.account", h("span.muted.wide", session.name), button(icon("theme"), toggleTheme, { "aria-label": "Switch between light and dark" }), button("Log out", logOut))),
     h("main", { id: view.title },
       h("h1.unseen", view.title),
-      h("div.notices", warning && h("p.notice.bad", { role: "alert" }, prose(warning)), state.notice?.cloneNode(true)),
+      notices(warning),
       h(`div.view.${isClusterView && isStale ? "stale" : ""}`, isClusterView && !state.cluster ? empty("Loading…") : view.render(state))),
   ];
 }
@@ -162,7 +182,7 @@ for (const type of ["dragover", "dragleave", "drop"]) addEventListener(type, onD
 const poll = (key, loader, intervalMs) => setInterval(() => pending[key] || document.hidden || loader(), intervalMs);
 poll("cluster", loadCluster, 1000);
 poll("session", loadSession, 2000);
-poll("data", () => (state.view?.isLoadedOnce && !state.errors.data) || loadData(), 5000);
+poll("data", pollData, 5000);
 
 document.documentElement.dataset.theme = localStorage.getItem("theme") ?? "";
 route();

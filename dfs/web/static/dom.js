@@ -17,13 +17,19 @@ export function h(selector, ...children) {
   return element;
 }
 
+/** A button that is focused or held down must not become the button of another row, which has another label. */
+function isReusable(current, node) {
+  if (current.nodeName !== node.nodeName || current.id !== node.id) return false;
+  return node.nodeName !== "BUTTON" || current.ariaLabel === node.ariaLabel;
+}
+
 /** Make the children of `old` equal to those of `fresh`. Nodes are reused, which keeps focus, selection and input. */
 export function patch(old, fresh) {
   const wanted = [...fresh.childNodes];
   wanted.forEach((node, index) => {
     const current = old.childNodes[index];
     if (!current) old.append(node);
-    else if (current.nodeName !== node.nodeName || current.id !== node.id) current.replaceWith(node);
+    else if (!isReusable(current, node)) current.replaceWith(node);
     else if (node.nodeType === Node.TEXT_NODE) {
       if (current.data !== node.data) current.data = node.data;
     } else {

@@ -7,6 +7,7 @@ import re
 import shutil
 import subprocess
 import sys
+import time
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -18,6 +19,7 @@ from dfs.testing.cluster import WAIT_S, wait_until
 from tests.support.frontends.netlink import without_netlink
 
 LISTEN = "127.0.0.1:0"
+DOUBLE_CLICK_GAP_S = 0.25  # as a person clicks
 CHROMIUM_FLAGS = (
     *("--headless", "--disable-gpu", "--disable-dev-shm-usage", "--no-first-run", "--no-proxy-server"),
     *("--disable-quic", "--disable-background-networking", "--disable-component-update", "--disable-sync"),
@@ -183,6 +185,43 @@ class Page:
     def press(self, label):
         """Activate a button or a link with the keyboard. `label` is its text or its aria-label."""
         self._type("button, a[href]", label, "\n")
+
+    def point_at(self, label):
+        """Move the pointer to the middle of a button, link or field, and return that position."""
+        script = f"""
+            const element = (function () {{ {self._LABELLED} }})(...arguments);
+            element?.scrollIntoView({{ block: "nearest" }});
+            const box = element?.getBoundingClientRect();
+            return box && {{ x: box.x + box.width / 2, y: box.y + box.height / 2 }};
+        """
+        position = {}
+
+        def is_found():
+            position.update(self.browser.execute_script(script, "button, a[href], input", label) or {})
+            return bool(position)
+
+        wait_until(is_found, WAIT_S, f"{label!r} is on the page")
+        self.move_to(position)
+        return position
+
+    def move_to(self, position):
+        self.browser.execute_cdp_cmd("Input.dispatchMouseEvent", {"type": "mouseMoved", **position})
+
+    def click_at(self, position, count=1):
+        """Press and release the mouse button. `count` is 2 for the second click of a double click."""
+        for kind in ("mousePressed", "mouseReleased"):
+            event = {"type": kind, "button": "left", "clickCount": count, **position}
+            self.browser.execute_cdp_cmd("Input.dispatchMouseEvent", event)
+
+    def double_click(self, label, between=lambda: time.sleep(DOUBLE_CLICK_GAP_S)):
+        """Click twice at one position, in Chromium. `between` can wait for the effect of the first click.
+
+        The second click carries its count, so the browser sees a double click however slow the machine is.
+        """
+        position = self.point_at(label)
+        self.click_at(position)
+        between()
+        self.click_at(position, count=2)
 
     def fill(self, label, text):
         """Replace the text of a field."""
