@@ -15,6 +15,7 @@ level 1 their length affects later commands, so masters of different releases co
 import locale
 import os
 import re
+from collections.abc import Container
 from os import PathLike
 from pathlib import Path
 
@@ -239,6 +240,17 @@ def is_saved_path(path: str) -> bool:
 def is_below(path: str, directory: str) -> bool:
     """Return whether a stored path is `directory` or one of its descendants."""
     return directory in (ROOT, path) or path.startswith(directory + "/")
+
+
+def known_ancestry(path: str, known: Container[str], length_max: int) -> list[str]:
+    """Return the paths of `ancestry` that are in `known`, which has none longer than `length_max`."""
+    found = [ROOT] if ROOT in known else []
+    end = 0
+    while end < len(path) and end < length_max:
+        end = len(path) if (slash := path.find("/", end + 1)) < 0 else slash
+        if end > len(ROOT) and path[:end] in known:
+            found.append(path[:end])
+    return found
 
 
 def overlap(one: str, other: str) -> bool:

@@ -6,7 +6,7 @@ from operator import and_, or_
 from typing import Final
 
 from dfs.net.parts import Part
-from dfs.paths import ROOT, ancestry, is_below
+from dfs.paths import ROOT, ancestry, is_below, known_ancestry
 
 GRANTS_MAX: Final = 256  # per key
 GRANT_PATHS_SIZE_MAX: Final = 32 * 1024  # characters in all paths of a key, which bound the work for an ancestor
@@ -50,13 +50,7 @@ class Grants:
 
     def covering(self, path: str) -> list[KeyGrant]:
         """Return the grants at or above a path, outermost first. The cost does not depend on their number."""
-        by_path = self._by_path
-        found, end = [by_path[ROOT]] if ROOT in by_path else [], 0
-        while end < len(path) and end < self._length_max:
-            end = len(path) if (slash := path.find("/", end + 1)) < 0 else slash
-            if end > len(ROOT) and (grant := by_path.get(path[:end])) is not None:
-                found.append(grant)
-        return found
+        return [self._by_path[above] for above in known_ancestry(path, self._by_path, self._length_max)]
 
     def below(self, path: str) -> list[KeyGrant]:
         """Return the grants at or below a path, sorted by path."""

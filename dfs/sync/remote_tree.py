@@ -9,9 +9,10 @@ from typing import Final
 
 from dfs import paths
 from dfs.client import DfsClient
+from dfs.client.batch_reads import located_pages
 from dfs.client.parallel import begin
 from dfs.errors import AccessDenied, LinkLoop, NotADirectory, NotFound, Unsupported
-from dfs.net.messages import LOCATE_FILES_MAX, ListDirectoriesReply
+from dfs.net.messages import ListDirectoriesReply
 from dfs.net.parts import FileStatus, Kind, ListedDirectory
 from dfs.sync.attributes import Attributes, Preserve
 from dfs.sync.plan import DIRECTORY, EPOCH_MS, SPECIAL_SIZE, CompactListing, Entry, Listing, Type, special_entry
@@ -89,10 +90,7 @@ def list_directory(client: DfsClient, directory: str, *, may_have_appends: bool,
     """
     statuses = {status.path: status for status in client.list(directory)}
     names = [name for name, status in statuses.items() if stat.S_ISREG(status.mode)] if may_have_appends else []
-    position = 0
-    while batch := [paths.join(directory, name) for name in names[position : position + LOCATE_FILES_MAX]]:
-        page = client._locate_files(batch)
-        position += batch.index(page.files[-1].path) + 1 if page.has_more and page.files else len(batch)
+    for _, page in located_pages(client._locate_files, (paths.join(directory, name) for name in names)):
         for file in page.files:
             name = paths.basename(file.path)
             if file.is_partial or file.version != statuses[name].version:  # the tail is open, or was just sealed

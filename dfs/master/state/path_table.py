@@ -4,7 +4,7 @@ from bisect import bisect_left
 from collections.abc import Mapping
 from typing import Any
 
-from dfs.paths import ROOT
+from dfs.paths import ROOT, known_ancestry
 
 
 class PathTable[ValueT](dict[str, ValueT]):
@@ -45,9 +45,4 @@ class PathTable[ValueT](dict[str, ValueT]):
 
     def paths_above(self, path: str) -> list[str]:
         """Return the sorted paths at or above `path`."""
-        found, end = [ROOT] if ROOT in self else [], 0
-        while end < len(path) and end < self._length_max:
-            end = len(path) if (slash := path.find("/", end + 1)) < 0 else slash
-            if end > len(ROOT) and path[:end] in self:
-                found.append(path[:end])
-        return found
+        return known_ancestry(path, self, self._length_max)
