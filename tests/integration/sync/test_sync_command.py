@@ -311,7 +311,7 @@ def test_h_is_help_only_without_operands(run: Sync, client: DfsClient) -> None:
 def test_acknowledged_appends_are_downloaded(
     run: Sync, client: DfsClient, monkeypatch: pytest.MonkeyPatch, flags: str
 ) -> None:
-    monkeypatch.setattr(remote_tree, "LOCATE_FILES_MAX", 2)
+    monkeypatch.setattr("dfs.client.batch_reads.LOCATE_FILES_MAX", 2)
     put(client, "/logs/d/a", "/logs/d/b", "/logs/d/c")
     with client.appender("/logs/d/events") as appender:
         for count in range(1, 4):
