@@ -144,10 +144,20 @@ def size_column(size: int, *, human: bool) -> str:
     return human_size(size) if human else str(size)
 
 
-def local_time(time_ms: int, *, with_seconds: bool = False) -> str:
-    """Format a timestamp in the local time zone, by default to the minute."""
-    form = "%Y-%m-%d %H:%M:%S" if with_seconds else "%Y-%m-%d %H:%M"
-    return time.strftime(form, calendar_time(time_ms / 1000, is_local=True))
+def local_time(time_ms: int) -> str:
+    """Format a timestamp in the local time zone, to the minute."""
+    return time.strftime("%Y-%m-%d %H:%M", calendar_time(time_ms / 1000, is_local=True))
+
+
+def exact_time(time_ms: int) -> str:
+    """Format the time of a version so that `--at` selects it. A repeated hour of local time gets its UTC offset."""
+    seconds, milliseconds = divmod(time_ms, 1000)
+    local = calendar_time(seconds, is_local=True)
+    text = time.strftime(f"%Y-%m-%d %H:%M:%S.{milliseconds:03}", local)
+    if calendar_time(seconds - 3600, is_local=True).tm_hour != local.tm_hour:
+        return text
+    offset = time.strftime("%z", local)
+    return f"{text}{offset[:3]}:{offset[3:]}"
 
 
 def terminal_width(stream: TextIO) -> int | None:

@@ -206,4 +206,4 @@ def _row(version: Version, human: bool) -> tuple[str, ...]:
     if entry is not None:
         inside = f", {'in' if status else 'possibly in'} {output.display(entry.path)}"
         where = f"trash entry {entry.trash_id}{'' if entry.path == version.path else inside}"
-    return output.local_time(version.time_ms), kind, size, modified, where
+    return output.exact_time(version.time_ms), kind, size, modified, where

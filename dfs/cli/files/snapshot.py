@@ -101,7 +101,7 @@ def snapshot_ls(cli: Cli, directory: str | None, as_versions: bool, human: bool,
 
 def _snapshot_row(snapshot: SnapshotStatus, sizes: Iterable[int], human: bool) -> tuple[str, ...]:
     return (
-        output.local_time(snapshot.created_ms),
+        output.exact_time(snapshot.created_ms),
         str(snapshot.file_count),
         *(output.size_column(size, human=human) for size in sizes),
         output.display(snapshot.directory),

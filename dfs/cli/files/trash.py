@@ -100,7 +100,7 @@ def trash_ls(cli: Cli, path: str | None, human: bool, as_json: bool) -> None:
     rows = [
         (
             str(entry.trash_id),
-            output.local_time(entry.deleted_ms),
+            output.exact_time(entry.deleted_ms),
             output.local_time(entry.expires_ms),
             entry.kind.name.lower(),
             output.size_column(entry.size, human=human),

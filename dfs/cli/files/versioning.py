@@ -269,7 +269,7 @@ def _print_table(versions: Iterable[Version], *, human: bool, with_paths: bool) 
 
 def _row(version: Version, human: bool) -> tuple[str, ...]:
     size = "-" if version.status is None else output.size_column(version.status.size, human=human)
-    when = output.local_time(version.time_ms, with_seconds=True)
+    when = output.exact_time(version.time_ms)
     return display(version.version_id), when, size, _state_text(version), display(version.path)
 
 
@@ -336,12 +336,12 @@ def versions_restore(
     if as_json:
         output.print_json({"entry": output.file_json(status, status.path), "version": version_json(version)})
     else:
-        when = output.local_time(version.time_ms, with_seconds=True)
+        when = output.exact_time(version.time_ms)
         output.message(f"restored {display(status.path)} from {display(version.version_id)} ({when})")
 
 
 def _precision_ms(time_text: str) -> int:
-    """Return the length of the period that a time names. It is 1 except for the forms that listings print."""
+    """Return the length of the period that a time names. It is 1 unless the time ends with minutes or seconds."""
     match = _ROUNDED_TIME.fullmatch(time_text)
     if match is None:
         return 1
@@ -383,7 +383,7 @@ def _print_restored(cli: Cli, path: str, at_ms: int, report: VersionsReport, *, 
     if as_json:
         output.print_json(restore_json(path, report, with_steps=dry_run))
     else:
-        when = output.local_time(report.snapshot.created_ms if report.snapshot else at_ms, with_seconds=True)
+        when = output.exact_time(report.snapshot.created_ms if report.snapshot else at_ms)
         source = f" (snapshot {display(report.snapshot.name)})" if report.snapshot else ""
         output.message(
             f"{display(path)} as of {when}{source}: {count_text(report.restored_count, 'file')} restored, "

@@ -4,7 +4,7 @@ A symbolic link in the last component is never followed: it may have taken the n
 """
 
 from collections.abc import Iterable, Iterator
-from itertools import groupby
+from itertools import chain, groupby, takewhile
 from operator import itemgetter
 
 from dfs import paths
@@ -150,17 +150,17 @@ def is_same_file(one: FileStatus | None, other: FileStatus | None) -> bool:
 def listed_time(client: NamespaceCalls, path: str, start_ms: int, precision_ms: int) -> int:
     """Return the instant that a time means for a path, if that time names a whole minute, second or millisecond.
 
-    Listings round times down, so it means the newest version, snapshot or modification of the path that is listed with
-    it. The time of a deletion means what was deleted. Otherwise a second means its end, because `dfs versions ls -r`
-    lists the files below a directory with it. A minute means its start: a job that runs at 03:00 has not run yet.
+    It means the newest version, snapshot or modification of the path in that period. A millisecond also matches the
+    file versions below the path. The time of a deletion means what was deleted. Without a match, a second means its
+    end, and a minute its start: a job that runs at 03:00 has not run yet.
     """
     period = range(start_ms, start_ms + precision_ms)
     instants = []
     if (entry := entry_at(client, path)) is not None and entry.kind is Kind.FILE:
         instants += [time_ms for time_ms in (entry.mtime_ms, entry.ctime_us // 1000) if time_ms in period]
-    for version in client.versions(path, with_history=True):
-        if version.time_ms < start_ms:
-            break
+    recent = takewhile(lambda version: version.time_ms >= start_ms, client.versions(path, with_history=True))
+    below = history(client, resolved(client, path), recursive=True) if precision_ms == 1 else ()
+    for version in chain(recent, below):
         if version.time_ms in period:
             is_deletion = version.is_marker or version.trash_entry is not None
             instants.append(version.time_ms - 1 if is_deletion else version.time_ms)

@@ -18,7 +18,7 @@ from tests.support.in_process.commands import Dfs
 from tests.support.in_process.timed_cluster import TimedCluster
 
 FILE = "/top/d/f"
-PRINTED_TIME = re.compile(r"\d{4}-\d\d-\d\d[ T]\d\d:\d\d(?::\d\d(?:\.\d{3}Z)?)?")
+PRINTED_TIME = re.compile(r"\d{4}-\d\d-\d\d[ T]\d\d:\d\d(?::\d\d(?:\.\d{3}Z?)?)?")
 
 
 @pytest.fixture
