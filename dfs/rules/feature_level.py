@@ -30,4 +30,5 @@ LEVEL_ACTORS: Final = 8  # a change names the Unix user who made it, and the tra
 LEVEL_CONCURRENT_SWEEPS: Final = 8  # a request waits only for the part of a sweep of versions that it touches
 LEVEL_UNDELETE_BATCHES: Final = 8  # one command restores several trash entries
 LEVEL_GRANTS: Final = 8  # an access key has several grants (dfs.net.grants)
+LEVEL_ENDED_LINKS: Final = 8  # a single share link can be ended
 LEVEL_WORK_BUDGET: Final = 8  # a batch or step ends when its work budget is spent (dfs.master.state.tree.budget)

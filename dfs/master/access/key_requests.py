@@ -2,13 +2,15 @@
 
 from msgspec.structs import replace
 
-from dfs.errors import NotFound
+from dfs.errors import AccessDenied, NotFound
 from dfs.master.access.control import AccessControl
 from dfs.master.access.feeds import GAP
 from dfs.master.component import Component
 from dfs.master.files.recent_changes import RecentChanges
 from dfs.master.raft_state import MasterState
 from dfs.master.state.access.authorization import authorize_caller
+from dfs.master.state.clients.ended_links import EndedLink
+from dfs.master.state.handlers.key_commands import OWN_LINKS
 from dfs.master.state.operations import identities
 from dfs.master.state.operations.declarations import read, request
 from dfs.master.state.operations.rights import ANY, LIST, NODE_ONLY, Need, Rights, on_root
@@ -25,7 +27,7 @@ class KeyRequests:
 
     def component(self) -> Component:
         return Component(
-            reads={m.GetKey: self._get_key, m.ListKeys: self._list_keys},
+            reads={m.GetKey: self._get_key, m.ListKeys: self._list_keys, m.CheckShareLink: self._check_link},
             handlers={m.FollowChanges: self._follow_changes, m.WatchInodes: self._watch_inodes},
         )
 
@@ -48,6 +50,15 @@ class KeyRequests:
         return m.ListKeysReply(
             *self._state.parts.keys.page(query.after), self._state.parts.calendar_at(self._clock.wall_ms())
         )
+
+    @read(m.CheckShareLink, paths={}, rights=OWN_LINKS, is_counted=True)
+    def _check_link(self, query: m.CheckShareLink) -> m.Message:
+        """The row of an expired link may be gone, and the dashboard's clock may be behind."""
+        parts = self._state.parts
+        rows = (EndedLink(key_id, query.link_id, query.expires_ms) for key_id in (query.key_id, b""))
+        if query.expires_ms <= parts.calendar_ms or any(map(parts.ended_links.has, rows)):
+            raise AccessDenied("the share link was ended, or has expired")
+        return m.Done()
 
     @request(m.FollowChanges, paths={}, rights=on_root(LIST), is_audited=False, is_counted=False)
     async def _follow_changes(self, message: m.FollowChanges, context: RequestContext) -> m.Message:

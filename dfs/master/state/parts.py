@@ -18,6 +18,7 @@ from dfs.errors import (
 )
 from dfs.master.state import error_texts
 from dfs.master.state.clients.delegates import DELEGATES, DelegateTable
+from dfs.master.state.clients.ended_links import ENDED_LINKS, EndedLinks
 from dfs.master.state.clients.keys import KEYS, KeyTable
 from dfs.master.state.clients.locks import FENCED_HOLDERS, HOLDERS, LOCKS, LockTable
 from dfs.master.state.clients.rejections import REJECTIONS, Rejections
@@ -158,6 +159,7 @@ TABLES: Final[tuple[BoundTable | Trees, ...]] = (
     owned_by("trash", TRASH_ANCESTRY),
     owned_by("trash", TRASH_ACTORS),
     owned_by("sweeps", SWEPT_AHEAD),
+    owned_by("ended_links", ENDED_LINKS),
 )
 BOUND_TABLES: Final = tuple(entry for entry in TABLES if isinstance(entry, BoundTable))
 HEADER_FIELDS: Final = (  # stored in the first record of a checkpoint
@@ -220,6 +222,7 @@ class StateParts:
         self.holds = HoldTable()
         self.locks = LockTable()
         self.keys = KeyTable()
+        self.ended_links = EndedLinks()
 
     @property
     def restore(self) -> Restore | None:

@@ -1,4 +1,4 @@
-"""Requests to the leader that create, rotate, revoke and look up access keys.
+"""Requests to the leader that create, rotate, revoke and look up access keys, and end share links.
 
 The masters store no secret of a key. It is derived from the cluster secret and the key's ID and generation
 (dfs.net.security.access_key).
@@ -14,8 +14,10 @@ from dfs.net.parts import Part
 
 __all__ = [
     "KEYS_PAGE_MAX",
+    "CheckShareLink",
     "CreateKey",
     "EnableKey",
+    "EndShareLink",
     "GetKey",
     "KeyRecord",
     "KeyReply",
@@ -176,3 +178,21 @@ class RemoveGrant(Mutation, frozen=True, array_like=True):
 
     name: str
     path: str
+
+
+@message(0x077A)
+class EndShareLink(Mutation, frozen=True, array_like=True):
+    """End a share link of the calling key, or any link with the cluster secret. Reply: Done."""
+
+    link_id: bytes
+    expires_ms: int
+    key_id: bytes = b""  # the masters set it to the calling key
+
+
+@message(0x077B)
+class CheckShareLink(Message, frozen=True, array_like=True):
+    """Fail with `AccessDenied` if a share link that the caller created was ended or has expired. Reply: Done."""
+
+    link_id: bytes
+    expires_ms: int
+    key_id: bytes = b""  # as in `EndShareLink`

@@ -470,6 +470,7 @@ _OF_CLUSTER = [
     *_cases("CreateKey", _with(_tree, key_id=b"n" * 16, name="new", rights=1)),
     *_cases("RotateKey EnableKey RevokeKey", _key),
     *_cases("SetGrant RemoveGrant", _grants),
+    *_cases("EndShareLink CheckShareLink", _with(link_id=b"l" * 16, expires_ms=1 << 50, key_id=b"")),
     *_cases("RegisterServer ReportStart Heartbeat ChunkReport TailReport PutServer", _reports),
     *_cases("ReportDenials", _with(denials=[m.DeniedRequest(b"k" * 16, False)] * m.REPORTED_DENIALS_MAX)),
     *_cases("ChangeReplicas ForgetGarbage TrimReplicas ExpandMembers PutHardware", _chunk_lists),

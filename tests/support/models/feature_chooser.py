@@ -15,7 +15,7 @@ from dfs.net import messages as m
 from dfs.net import parts
 from dfs.net.security.caller import NODE, Caller
 from dfs.paths import join
-from dfs.rules.feature_level import LEVEL_GRANTS
+from dfs.rules.feature_level import LEVEL_ENDED_LINKS, LEVEL_GRANTS
 from dfs.rules.ids import ChunkHandle
 from tests.support.models.naive_state import NaiveFile
 from tests.support.models.state_commands import NAMES, SERVERS, Chooser
@@ -195,6 +195,11 @@ class FeatureChooser:
         key_id, owner = rng.randbytes(16), rng.choice([None, (5, 6)])
         if not self.state.parts.keys.has_name(name):
             return lambda call: m.CreateKey(call, key_id, name, path, rights, owner=owner)
+        if self.state.level >= LEVEL_ENDED_LINKS and rng.random() < 0.2:
+            ender = rng.choice([b"", self.state.parts.keys.named(name).key_id])
+            expires_ms = self.state.parts.calendar_ms + HOUR_MS
+            link_id = rng.randbytes(16)
+            return lambda call: m.EndShareLink(call, link_id, expires_ms, ender)
         if self.state.level >= LEVEL_GRANTS and rng.random() < 0.6:
             granted, groups = rng.choice([*self.state.parts.keys.named(name).grants]).path, rng.choice([None, (7,)])
             if rng.random() < 0.3:

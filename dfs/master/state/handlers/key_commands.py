@@ -1,4 +1,4 @@
-"""Command handlers that create, rotate and revoke access keys, and change their grants.
+"""Command handlers that create, rotate and revoke access keys, change their grants, and end share links.
 
 Each handler validates first and then modifies the state, so a handler that raises `DfsError` has changed nothing.
 """
@@ -9,12 +9,14 @@ from typing import Final
 from msgspec.structs import replace
 
 from dfs.errors import AlreadyExists, InvalidArgument, LimitExceeded, NotADirectory, NotFound
+from dfs.master.state.clients.ended_links import EndedLink
 from dfs.master.state.clients.keys import FIRST_GENERATION
 from dfs.master.state.handlers.tree_commands import make_directory
 from dfs.master.state.levels import LEVEL_ENABLED_KEYS, LEVEL_VERSIONS
 from dfs.master.state.operations.declarations import Change, mutation
+from dfs.master.state.operations.identities import own_link
 from dfs.master.state.operations.lookups import LITERAL, follow
-from dfs.master.state.operations.rights import APPEND, LIST, NODE_ONLY, READ, WRITE
+from dfs.master.state.operations.rights import ANY, APPEND, LIST, NODE_ONLY, READ, WRITE, Need, Rights
 from dfs.master.state.parts import TIME_MAX_MS, StateParts
 from dfs.master.state.queries.confinement import Reach
 from dfs.master.state.tree.nodes import File
@@ -25,9 +27,10 @@ from dfs.net.lock_ranges import SNAPSHOT_INODES
 from dfs.net.parts import NewAttributes
 from dfs.net.security.access_key import GENERATION_MAX, KEY_ID_SIZE, SECRET_NUMBER_MAX, check_key_name
 from dfs.paths import shown
-from dfs.rules.feature_level import LEVEL_DIRECTORY_OWNERS, LEVEL_GRANTS
+from dfs.rules.feature_level import LEVEL_DIRECTORY_OWNERS, LEVEL_ENDED_LINKS, LEVEL_GRANTS
 from dfs.rules.ids import ID_SIZE
 
+OWN_LINKS: Final = Rights(lambda _: [Need(ANY)], confine=own_link, needs_directory=False)
 _ALL_RIGHTS: Final = sum(m.KeyRights)
 
 
@@ -215,6 +218,7 @@ def rotate_key(parts: StateParts, command: m.RotateKey) -> m.KeyReply:
     generation = max(key.generation + 1, parts.clock_ms // 1000 if may_be_old else 0)
     if generation > GENERATION_MAX:
         raise LimitExceeded(f"access key {key.name!r} cannot be rotated again; revoke it and create a new one")
+    parts.ended_links.pop(key.key_id, None)  # all its links end
     key = replace(key, generation=generation, secret_number=command.secret_number, expires_ms=expires_ms)
     return _store(parts, replace(key, state=m.KeyState.ACTIVE, changed_ms=parts.calendar_ms))
 
@@ -254,8 +258,28 @@ def revoke_key(parts: StateParts, command: m.RevokeKey) -> m.KeyReply:
         raise NotFound(f"access key {key.name!r} has another ID")
     parts.sessions.forget_key(key.key_id)
     parts.locks.forget_key(key.key_id)
+    parts.ended_links.pop(key.key_id, None)
     parts.delegates.revoke_key(key.key_id, parts.now_us)
     return _store(parts, replace(key, state=m.KeyState.REVOKED, changed_ms=parts.calendar_ms))
+
+
+@mutation(
+    m.EndShareLink,
+    since=LEVEL_ENDED_LINKS,
+    paths={},
+    rights=OWN_LINKS,
+    seals=False,
+    changes={},
+    shares=(),
+    new_chunks=None,
+    versions={},
+    is_user_change=True,
+)
+def end_share_link(parts: StateParts, command: m.EndShareLink) -> m.Done:
+    if len(command.link_id) != ID_SIZE or (command.key_id and parts.keys.get(command.key_id) is None):
+        raise InvalidArgument(f"a share link needs an ID of {ID_SIZE} bytes, and a known access key or none")
+    parts.ended_links.add(EndedLink(command.key_id, command.link_id, command.expires_ms), parts.calendar_ms)
+    return m.Done()
 
 
 def _check_validity(parts: StateParts, secret_number: int, expires_ms: int) -> None:

@@ -61,6 +61,10 @@ def own_key(_parts: StateParts, key: m.KeyRecord, request: m.GetKey) -> m.GetKey
     return m.GetKey(key.key_id, knows_grants=True)
 
 
+def own_link(_parts: StateParts, key: m.KeyRecord, request: m.EndShareLink | m.CheckShareLink) -> Any:
+    return replace(request, key_id=key.key_id)
+
+
 def own_creator(_parts: StateParts, key: m.KeyRecord, request: m.OpenTail) -> m.OpenTail:
     return request if key.owner is None else replace(request, creator=key.owner)
 

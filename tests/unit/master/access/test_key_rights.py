@@ -67,6 +67,8 @@ def cases(user: User, d: str, inode: int) -> list[tuple[str, m.Message]]:
         ("", m.GetClusterStatus()),
         ("", m.SurveySpace()),
         ("", m.GetKey()),
+        ("", m.CheckShareLink(b"l" * 16, 1 << 50)),
+        ("", ask(m.EndShareLink, b"e" * 16, 1 << 50)),
         ("", m.Stat(f)),
         ("", m.Stat(f, stale_ms=60_000)),
         ("r", m.Stat(f, with_xattrs=True)),
