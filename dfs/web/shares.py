@@ -5,25 +5,27 @@ its current grants. Like a login link, it is signed with a key that is derived f
 dashboard can verify it. It also names the inode and the snapshot, so it never leads to another file that takes the
 path. A link of a login with chosen credentials has a digest of them, and ends when the dashboard no longer has them.
 
-A table of links would allow revoking each, at the cost of replicated state that must be expired and limited. Links are
-not presigned URLs, because a dashboard may run without a gateway, the operator has no key, and a directory is not an
-object.
+The masters record only the links that were ended early, and each download asks them. Links are not presigned URLs,
+because a dashboard may run without a gateway, the operator has no key, and a directory is not an object.
 """
 
+import hashlib
 import hmac
 import html
 import math
+import secrets
 import weakref
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from functools import lru_cache
 from typing import Final, NamedTuple
-from urllib.parse import quote, urlencode
+from urllib.parse import parse_qsl, quote, urlencode
 
 import msgspec
 
 from dfs import errors, paths
 from dfs.client import DfsClient
+from dfs.client.ended_links import check_link, end_link
 from dfs.client.status import resolved_status
 from dfs.documents import Json
 from dfs.http.auditing import ForwardingClient
@@ -33,6 +35,7 @@ from dfs.net.parts import FileStatus, Kind
 from dfs.net.security.access_key import derive_secret
 from dfs.net.security.keyring import DerivedKeys, KeySet
 from dfs.net.stamps import split_version
+from dfs.rules.ids import ID_SIZE
 from dfs.runtime.clock import SYSTEM_CLOCK, Clock
 from dfs.runtime.log import get_logger
 from dfs.s3.credentials import Choice
@@ -82,26 +85,34 @@ class Link(NamedTuple):
     key: str
     generation: int
     expires: int  # seconds since 1970
-    login: str = ""  # see `_login_digest`; without one, it is neither in the URL nor signed
+    login: str = ""  # see `_login_digest`
+    nonce: str = ""  # random, so that no two links are the same; those of release 0.7 have none
 
     @property
     def key_id(self) -> bytes:
         return bytes.fromhex(self.key)
 
+    @property
+    def link_id(self) -> bytes:
+        """The ID under which the masters record its end. It does not help to download anything."""
+        return hashlib.sha256(msgspec.json.encode(self)).digest()[:ID_SIZE]
+
     def target(self, secret: DerivedKeys) -> str:
         """Return the URL without its origin."""
         query = {name: str(value) for name, value in self._asdict().items() if value or name != "login"}
-        query["signature"] = _signature(list(query.values()), secret)
+        query["signature"] = _signature([*map(str, self)], secret)
         return f"{PATH}?{urlencode(query, safe='/', quote_via=quote)}"
 
 
 def verify(query: dict[str, str], keys: KeySet, now_ms: int) -> tuple[Link, DerivedKeys]:
     """Return the link in a query, and the secret that signed it; raise `WebError` if it is invalid or has expired."""
-    path, inode, snapshot, key, generation, expires, login = texts = [query.get(name, "") for name in Link._fields]
-    texts = texts if login else texts[:-1]
+    texts = [query.get(name, "") for name in Link._fields]
+    path, inode, snapshot, key, generation, expires, login, nonce = texts
+    if not nonce:
+        texts = texts[:-1] if login else texts[:-2]  # as release 0.7 signs them
     for secret in (keys.for_access_keys if key else keys.for_nodes).values():
         if hmac.compare_digest(query.get("signature", "").encode(), _signature(texts, secret).encode()):
-            link = Link(path, int(inode), int(snapshot), key, int(generation), int(expires), login)
+            link = Link(path, int(inode), int(snapshot), key, int(generation), int(expires), login, nonce)
             if now_ms >= link.expires * 1000:
                 message = f"It was valid until {datetime.fromtimestamp(link.expires, UTC):%Y-%m-%d %H:%M} UTC."
                 raise WebError(403, "link_expired", f"{message} {_ASK_AGAIN}").of_key(link.key_id)
@@ -159,10 +170,23 @@ class ShareLinks:
             expires_s = min(expires_s, key.expires_ms // 1000)
         creator = session.key_id.hex(), key.generation if key else 0
         login = _login_digest(session.choice, session.secret) if session.choice else ""
-        link = Link(*archives.identity_of(self._node, status), *creator, expires_s, login)
+        link = Link(*archives.identity_of(self._node, status), *creator, expires_s, login, secrets.token_hex(8))
         log.info("share_link_created", user=session.name, path=link.path, expires=expires_s, peer=call.request.peer)
         origin = self._public or call.request.headers["origin"]
         return {"url": origin + link.target(session.secret), "expires_ms": expires_s * 1000}
+
+    def end(self, call: Call) -> Json:
+        """End the link in the request's body, if the session is its creator's or the operator's. This is idempotent."""
+        query = dict(parse_qsl(call.body(str).strip().partition("?")[2].partition("#")[0]))
+        try:
+            link, _ = verify(query, self._ring.refresh(), now_ms=0)
+        except WebError:
+            raise bad_request("this is not a valid share link of this cluster; paste the whole link") from None
+        if call.session.key and call.session.key_id != link.key_id:
+            raise WebError(403, "access_denied", "only the key that created this link, or the operator, can end it")
+        end_link(call.client, link.link_id, link.expires * 1000)
+        log.info("share_link_ended", user=call.session.name, path=link.path, peer=call.request.peer)
+        return {"path": link.path}
 
     def download(self, request: Request) -> Response:
         """Answer a GET or HEAD request for a link. A refusal is a page for the recipient."""
@@ -186,6 +210,7 @@ class ShareLinks:
         """Errors get fixed texts, because those of the cluster name keys and servers."""
         try:
             session = self._session(self._key(link), secret)
+            check_link(session.client, link.link_id, link.expires * 1000)
             status = self._same(link, resolved_status(session.client, link.path))
             if status.kind is Kind.DIRECTORY:
                 return archives.send_archive(request, session, status)
@@ -231,7 +256,7 @@ def _invalid() -> WebError:
 
 
 def _revoked(link: Link) -> WebError:
-    message = f"The access key that created it is no longer valid, or has lost its access. {_ASK_AGAIN}"
+    message = f"It was ended, or the access key that created it has lost its access. {_ASK_AGAIN}"
     return WebError(403, "link_revoked", message).of_key(link.key_id)
 
 

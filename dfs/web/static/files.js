@@ -4,14 +4,16 @@ import { createDirectory, entryActions, pathLink, preview, quoted, readingAction
 import { get, post } from "./api.js";
 import { markBadges, markNotice, settingsDialog } from "./buckets.js";
 import { h, redraw } from "./dom.js";
-import { count, duration, exactTime, name, size, time } from "./format.js";
+import { count, duration, name, size, time, versionTime } from "./format.js";
 import { listedTotals, loadHistory, restoreToTime, restoreVersion, versionActions, versionBadges, versionedBadge, versioningNotice } from "./history.js";
 import { loadEntries } from "./listing.js";
 import { openMenu } from "./menu.js";
 import { isBelow, leafOf, parentOf, snapshotsOf, splitSnapshot } from "./paths.js";
 import { directoryOf, isGranted, may, mayBrowse } from "./rights.js";
 import { entryCheckbox, isSelected, pageCheckbox, refreshSelection, selectionBar } from "./selection.js";
+import { endLinkDialog } from "./sharing.js";
 import * as uploads from "./uploads.js";
+import { directorySettingsDialog } from "./versioning.js";
 import { actionButton, button, empty, icon, link, prose, table, wrapped } from "./widgets.js";
 
 const POLLED_SCAN_MAX = 1000; // entries; a larger tree is polled only while it is unfiltered and sorted by ascending name
@@ -127,6 +129,13 @@ function unavailable(state) {
   return empty(state.errors.data ? "The directory cannot be shown." : "Loading…");
 }
 
+/** The button is disabled until the directory has loaded, so that the buttons beside it do not move then. */
+function settingsButton(state, path) {
+  if (splitSnapshot(path) || !["read", "list", "write"].every((right) => may(state, right))) return null;
+  if (state.data?.marks?.is_configurable) return button("Bucket settings", () => settingsDialog(path));
+  return button("Settings", () => directorySettingsDialog(path), { disabled: state.data?.self?.type !== "directory" });
+}
+
 function directoryView(state) {
   const [data, query] = [state.data?.self ? state.data : null, state.query];
   const [path, order, isWritable] = [directoryOf(state), orderOf(state), files.dropTarget(state)];
@@ -141,8 +150,9 @@ function directoryView(state) {
     h("div.toolbar", { id: link("files", { path }) }, crumbs(state.session, path),
       mayBrowse(state) && search("Filter by name", query.filter, (filter) => link("files", { path, ...order, ...(filter && { filter }) }), "filter"),
       may(state, "list") && h("a.button", { href: link("files", { path: snapshotsOf(saved?.live ?? path) }), "aria-label": `${versions} of this path` }, versions),
+      button("End a share link…", () => endLinkDialog()),
       isWritable && uploadActions(state, path),
-      data?.marks.is_configurable && button("Bucket settings", () => settingsDialog(path))),
+      settingsButton(state, path)),
     grantLinks(state.session, path),
     markNotice(state.data?.marks?.self),
     versioningNotice(data?.versioning),
@@ -157,19 +167,19 @@ function directoryView(state) {
 
 function versionRow(state, { name: snapshot, directory, created_ms, entry }) {
   const label = entry ? entryLink(state, entry, snapshot) : h("span.entry.muted", icon("file"), h("span", name(snapshot)));
-  return [[label, h("span.muted.narrow", time(created_ms))], h("span.muted", wrapped(directory)), h("span.muted", time(created_ms)), entry ? h("span.muted", time(entry.mtime_ms)) : "",
+  return [[label, h("span.muted.narrow", versionTime(created_ms))], h("span.muted", wrapped(directory)), h("span.muted", versionTime(created_ms)), entry ? h("span.muted", time(entry.mtime_ms)) : "",
     entry ? size(entry.size) : h("span.muted", "Absent"), entry && menuButton(state, entry, snapshot)];
 }
 
 function historyRow(state, version) {
-  const { entry, id } = version, label = exactTime(version.time_ms);
+  const { entry, id } = version, label = versionTime(version.time_ms);
   return [h("div.named", entry ? entryLink(state, entry, label) : h("span.entry.muted", icon("file"), h("span", label)), versionBadges(version)),
     h("code.muted", id), entry ? size(entry.size) : "", entry && menuButton(state, entry, `version ${id}`, () => versionActions(state, version))];
 }
 
 function deletedRow(state, { path, name: leaf, type, deleted_ms }) {
   const run = () => restoreVersion(state, { path }).catch((error) => report(state, [], [prose(error.message)]));
-  return [h("a.entry", { href: link("files", { path: snapshotsOf(path) }) }, icon(type), h("span", name(leaf))), deleted_ms ? h("span.muted", time(deleted_ms)) : "",
+  return [h("a.entry", { href: link("files", { path: snapshotsOf(path) }) }, icon(type), h("span", name(leaf))), deleted_ms ? h("span.muted", versionTime(deleted_ms)) : "",
     type === "file" && may(state, "read", path) && may(state, "append", path) && button("Restore", run, { id: `restore ${path}`, "aria-label": `Restore ${name(leaf)}` })];
 }
 
@@ -241,7 +251,7 @@ function trashRow(state, entry) {
   const run = () => post("restore", { path, trash_id }).then(
     () => report(state, [["Restored ", pathLink(parentOf(path), path)]]), (error) => report(state, [], [prose(error.message)]));
   const restore = button("Restore", run, { id: `restore-${trash_id}`, "aria-label": `Restore ${name(path)}` });
-  return [[h("span.entry", icon(entry.type), h("span", wrapped(path))), h("span.muted.narrow", time(entry.deleted_ms))], h("span.muted", time(entry.deleted_ms)),
+  return [[h("span.entry", icon(entry.type), h("span", wrapped(path))), h("span.muted.narrow", versionTime(entry.deleted_ms))], h("span.muted", versionTime(entry.deleted_ms)),
     h("span.muted", actor), h("span.muted", `in ${duration(Math.max(0, entry.expires_ms - Date.now()) / 1000)}`), size(entry.size), may(state, "write", parentOf(path)) && restore];
 }
 

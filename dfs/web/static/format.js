@@ -8,6 +8,15 @@ export const clock = (ms) => new Date(ms).toLocaleTimeString("en-GB");
 export const exactTime = (ms) => new Date(ms).toLocaleString("sv-SE");
 export const time = (ms) => exactTime(ms).slice(0, -3); // 2030-01-31 12:00, as in `dfs ls -l`
 
+/** Format the time of a version so that a restore selects it. A repeated hour of local time gets its UTC offset. */
+export function versionTime(ms) {
+  const date = new Date(ms);
+  const text = `${exactTime(ms)}.${String(date.getMilliseconds()).padStart(3, "0")}`;
+  if (Date.parse(text.replace(" ", "T")) === ms) return text;
+  const [, hours, minutes] = date.toTimeString().match(/([+-]\d\d)(\d\d)/);
+  return `${text}${hours}:${minutes}`;
+}
+
 /** Return the factor and the name of the unit for a size. */
 export function sizeUnit(bytes) {
   const power = Math.min(5, Math.floor(Math.log2(Math.max(1, bytes)) / 10));

@@ -4,7 +4,8 @@ import { pathLink, quoted, report } from "./actions.js";
 import { downloadUrl, get, post } from "./api.js";
 import { confirmDialog, formDialog } from "./dialogs.js";
 import { h } from "./dom.js";
-import { count, duration, exactTime, number, time } from "./format.js";
+import { parseTime } from "./fields.js";
+import { count, duration, exactTime, number, time, versionTime } from "./format.js";
 import { keepsVersions } from "./keeping.js";
 import { isBelow, leafOf, withSuffix } from "./paths.js";
 import { previewDialog } from "./preview.js";
@@ -26,7 +27,7 @@ export function listedTotals(entry, roots) {
 
 export const versionedBadge = (root) => root && h("span.marks", badge(root.state === "enabled" ? "versioned" : "versioning suspended", "accent"));
 
-function settingsText(root) {
+export function settingsText(root) {
   if (root.is_mirrored) return "This mirror has the file versions of its source.";
   const newest = root.keep_count && `the newest ${number(root.keep_count)} of each file`;
   return [
@@ -49,14 +50,14 @@ export const restoreVersion = (state, query) => post("versions/history/restore",
 
 const restore = (state, { path, id, time_ms }) => confirmDialog({
   title: `Restore ${quoted(leafOf(path))}?`,
-  message: `The version of ${exactTime(time_ms)} becomes the current one. ${keepsVersions(state.data.history.root) ? "The file that it replaces is kept as a version." : "An existing file is not replaced."}`,
+  message: `The version of ${versionTime(time_ms)} becomes the current one. ${keepsVersions(state.data.history.root) ? "The file that it replaces is kept as a version." : "An existing file is not replaced."}`,
   action: "Restore",
   run: () => restoreVersion(state, { path, id }),
 });
 
 const restoreCopy = (state, { path, entry, time_ms }) => formDialog({
   title: `Restore a copy of ${quoted(leafOf(path))}`,
-  fields: [{ name: "target", label: "New path", value: withSuffix(path, exactTime(time_ms).replaceAll(":", ".")), required: true, hint: "Nothing is replaced." }],
+  fields: [{ name: "target", label: "New path", base: "/", value: withSuffix(path, exactTime(time_ms).replaceAll(":", ".")), required: true, hint: "Nothing is replaced." }],
   action: "Restore a copy",
   run: ({ target }) => post("versions/copy", { path: entry.path, target }).then((made) => report(state, [["Restored a copy as ", pathLink(made.path), "."]])),
 });
@@ -68,24 +69,32 @@ const shortList = (items, render) => h("ul", items.slice(0, LISTED_MAX).map((ite
 const restoreCounts = (result) => `${count(result.restored_count, "file")} restored, ${number(result.removed_count)} deleted, ${number(result.unchanged_count)} unchanged.`;
 const restoreFailures = ({ failures }) => ["The restore is not exact:", shortList(failures, ({ message }) => prose(message))];
 
+/** Return the length in milliseconds of the period that a time names. A date alone means its start. */
+function precisionOf(text) {
+  const match = text.match(/[ T]\d\d:\d\d(?<seconds>:\d\d)?(?<fraction>\.)?/);
+  if (!match || match.groups.fraction) return 1;
+  return match.groups.seconds ? 1000 : 60_000;
+}
+
 /** Ask for a time, show the plan, and restore a file or directory once the user has confirmed it. */
 export async function restoreToTime(state, path) {
   const title = `Restore ${quoted(leafOf(path))} to a time`;
   let query;
+  let typed;
   const plan = await formDialog({
     title,
-    fields: [{ name: "at", label: "Time", value: exactTime(Date.now()), required: true, hint: "In this browser's time zone. Nothing changes yet." }],
+    fields: [{ name: "at", label: "Time", value: exactTime(Date.now()), required: true, hint: "A listed time selects its version. The time zone is this browser's. Nothing changes yet." }],
     action: "Show the plan",
     run: ({ at }) => {
-      query = { path, at_ms: /^\d{4}-\d\d-\d\d[ T]\d/.test(at) ? Date.parse(at.replace(" ", "T")) : NaN };
-      query.precision_ms = /[ T]\d\d:\d\d$/.test(at) ? 60000 : /:\d\d:\d\d$/.test(at) ? 1000 : 1;
-      if (!(query.at_ms >= 0)) throw new Error("the time must look like 2025-01-31 12:30:00");
+      typed = at;
+      query = { path, at_ms: parseTime(at), precision_ms: precisionOf(at) };
+      if (query.at_ms < 0) throw new Error("the time must not be before 1970");
       return post("versions/history/restore-at", { ...query, dry_run: 1 });
     },
   });
   return plan && confirmDialog({
     title,
-    message: [h("p", `Plan for ${exactTime(query.at_ms)}: ${restoreCounts(plan)}`), plan.failure_count > 0 && h("div.notice.bad", restoreFailures(plan)),
+    message: [h("p", `Plan for ${typed}: ${restoreCounts(plan)}`), plan.failure_count > 0 && h("div.notice.bad", restoreFailures(plan)),
       shortList(plan.steps, (step) => [h("code", step.action), " ", wrapped(step.path)])],
     action: "Restore",
     isDanger: true,

@@ -4,7 +4,7 @@ import { post, tokenUrl } from "./api.js";
 import { contentDialog, formDialog } from "./dialogs.js";
 import { h } from "./dom.js";
 import { name, time } from "./format.js";
-import { copyField } from "./widgets.js";
+import { button, copyField } from "./widgets.js";
 
 const LIFETIMES = [["3600", "1 hour"], ["86400", "1 day"], ["604800", "7 days"]];
 const LOOPBACK = /^(localhost|127\.[\d.]+|\[::1\])$/;
@@ -17,15 +17,35 @@ export async function downloadSelection(path, names) {
   h("a", { href: tokenUrl("archive", { path, selection }), download: true }).click();
 }
 
-function showLink({ session }, entry, { url, expires_ms }) {
-  const early = `To end it early, rename or delete the ${entry.type === "directory" ? "directory" : "file"}${session.is_operator ? "" : ", or have your access key rotated or your secret replaced"}.`;
-  contentDialog({
+/** Ask for a link, or for confirmation if `url` is given, and end that link. */
+export async function endLinkDialog(url = "") {
+  const ended = await formDialog({
+    title: "End a share link",
+    message: "This cannot be undone. Other links to the same entry keep working, and a running download continues.",
+    fields: [!url && { name: "link", label: "Share link", required: true, hint: "Paste the whole link." }],
+    action: "End link",
+    isDanger: true,
+    run: ({ link = url }) => post("share/end", {}, link),
+  });
+  if (!ended) return false;
+  const outcome = h("p.notice.good", { role: "status" }, `The link to ${name(ended.path)} no longer works.`);
+  contentDialog({ title: "Link ended", content: outcome });
+  return true;
+}
+
+function showLink(entry, { url, expires_ms }) {
+  const early = "Keep a copy: to end the link early, paste it into “End a share link” in Files.";
+  const end = async () => {
+    if (await endLinkDialog(url)) dialog.close();
+  };
+  const dialog = contentDialog({
     title: `Link to ${name(entry.name || entry.path)}`,
     content: [
       copyField("Share link", url),
       LOOPBACK.test(new URL(url).hostname) && h("p.notice.warn", "This address works only on this computer. For other recipients, replace its host, or use ", h("code", "dfs serve --web-url"), " or ", h("code", "dfs web --url"), "."),
       h("p.muted", `Expires ${time(expires_ms)}. ${early}`),
     ],
+    actions: [button("End link…", end)],
   });
 }
 
@@ -39,5 +59,5 @@ export async function shareDialog(state, entry) {
     action: "Create link",
     run: ({ lifetime_s }) => post("share", { path: entry.path, lifetime_s }),
   });
-  if (link) showLink(state, entry, link);
+  if (link) showLink(entry, link);
 }
