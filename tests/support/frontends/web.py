@@ -19,7 +19,9 @@ from dfs.testing.cluster import WAIT_S, wait_until
 from tests.support.frontends.netlink import without_netlink
 
 LISTEN = "127.0.0.1:0"
+PUBLIC_HOST = "dfs.test"  # the browsers resolve this name to 127.0.0.1
 DOUBLE_CLICK_GAP_S = 0.25  # as a person clicks
+PARTIAL_SUFFIXES = (".crdownload", ".part")  # of unfinished downloads in Chromium and Firefox
 CHROMIUM_FLAGS = (
     *("--headless", "--disable-gpu", "--disable-dev-shm-usage", "--no-first-run", "--no-proxy-server"),
     *("--disable-quic", "--disable-background-networking", "--disable-component-update", "--disable-sync"),
@@ -96,6 +98,16 @@ def running_dashboard(cluster, *arguments):
 
 
 @contextmanager
+def local_selenium():
+    """Keep Selenium from using a proxy or downloading anything while it starts a browser."""
+    with pytest.MonkeyPatch.context() as patch:
+        for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
+            patch.delenv(name)
+        patch.setenv("SE_OFFLINE", "true")
+        yield
+
+
+@contextmanager
 def chromium(directory):
     """Yield a Selenium driver that saves downloads in `directory`/downloads. Nothing is ever downloaded to start it."""
     program, driver = shutil.which("chromium") or shutil.which("chromium-browser"), shutil.which("chromedriver")
@@ -105,18 +117,16 @@ def chromium(directory):
 
     options = webdriver.ChromeOptions()
     options.binary_location = program
-    only_loopback = "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"
+    only_loopback = f"--host-resolver-rules=MAP {PUBLIC_HOST} 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"
     for flag in (*CHROMIUM_FLAGS, only_loopback, f"--user-data-dir={directory / 'profile'}", "--window-size=1280,900"):
         options.add_argument(flag)
+    options.accept_insecure_certs = True  # the tests create their own certificates
     if os.geteuid() == 0:
         options.add_argument("--no-sandbox")  # Chromium does not start as root without it
     options.add_experimental_option("prefs", {"download.default_directory": str(directory / "downloads")})
     options.set_capability("goog:loggingPrefs", {"browser": "ALL", "performance": "ALL"})
     environ = {**os.environ, "HOME": str(directory)}
-    with pytest.MonkeyPatch.context() as patch:
-        for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
-            patch.delenv(name)
-        patch.setenv("SE_OFFLINE", "true")
+    with local_selenium():
         browser = without_netlink(lambda: webdriver.Chrome(options, webdriver.ChromeService(driver, env=environ)))
     try:
         yield browser
@@ -252,7 +262,11 @@ class Page:
     def downloaded(self, name):
         """Wait for a download to finish, and return its content. The local file is removed."""
         saved = self.downloads / name
-        wait_until(lambda: saved.exists() and not any(saved.parent.glob("*.crdownload")), WAIT_S, f"{name} is saved")
+
+        def is_saved():
+            return saved.exists() and not any(path.suffix in PARTIAL_SUFFIXES for path in self.downloads.iterdir())
+
+        wait_until(is_saved, WAIT_S, f"{name} is saved")
         content = saved.read_bytes()
         saved.unlink()
         return content
