@@ -33,8 +33,8 @@ SAMPLE_TIMEOUT_S: Final = 2.0  # so that the page reports a cluster without a le
 
 _HEADERS: Final = {
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
-    "media-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; "
-    "require-trusted-types-for 'script'; trusted-types pdf-worker",
+    "media-src 'self'; frame-src blob:; connect-src 'self'; base-uri 'none'; form-action 'none'; "
+    "frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'",
     "X-Content-Type-Options": "nosniff",
     "Referrer-Policy": "same-origin",  # with no-referrer, browsers may send `Origin: null`
     "Cross-Origin-Opener-Policy": "same-origin",

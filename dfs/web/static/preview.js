@@ -1,35 +1,61 @@
-// The preview of a file. Text becomes a text node, and other content goes to <img>, <audio> or <canvas>, which run no script.
+// The preview of a file. Text becomes a text node, and media goes to <img>, <audio> or <video>, which run no script.
 
 import { downloadUrl, get, tokenUrl } from "./api.js";
 import { contentDialog } from "./dialogs.js";
 import { h } from "./dom.js";
 import { name, size, time } from "./format.js";
 import { leafOf, originalOf } from "./paths.js";
-import { pdfViewer } from "./pdf.js";
+import { pdfFrame } from "./pdf.js";
 import { button, empty, prose } from "./widgets.js";
 
 const DIRECTIONS = { ArrowLeft: -1, ArrowRight: 1 };
+const INTERRUPTED = "The file could not be loaded. Open it again to retry.";
+const UNPLAYABLE = "This browser cannot play the file. Its format is not supported, or it is damaged.";
+const SOUND_ONLY = "This browser can play only the sound. The file has no picture, or its format is not supported.";
 const titleOf = (path) => name(leafOf(originalOf(path)));
 const problem = (error) => h("p.notice.bad", { role: "alert" }, prose(error.message));
 
 function picture({ path, version }) {
-  const image = h("img", { src: tokenUrl("image", { path, version }), alt: `Preview of ${titleOf(path)}` });
+  const image = h("img", { src: tokenUrl("media", { path, version }), alt: `Preview of ${titleOf(path)}` });
   image.onerror = () => image.replaceWith(empty("The browser cannot display this image. It may be damaged."));
   return image;
 }
 
-function player({ path, version }, signal) {
-  const audio = h("audio", { src: tokenUrl("audio", { path, version }), controls: true, preload: "metadata", "aria-label": `Preview of ${titleOf(path)}` });
-  audio.onerror = () => audio.replaceWith(empty("The browser cannot play this file. It may be damaged."));
-  signal.addEventListener("abort", () => (audio.removeAttribute("src"), audio.load())); // frees the connection
-  return audio;
+/** Return the browser's player. `tag` is "audio" or "video". */
+function player(tag, { path, version }, signal) {
+  const src = tokenUrl("media", { path, version });
+  const media = h(tag, { src, controls: true, preload: "metadata", "aria-label": `Preview of ${titleOf(path)}` });
+  media.onerror = () => {
+    const isInterrupted = media.error.code === MediaError.MEDIA_ERR_NETWORK;
+    media.replaceWith(empty(isInterrupted ? INTERRUPTED : UNPLAYABLE));
+  };
+  media.onloadedmetadata = () => {
+    // A browser that can decode only the audio track reports no error.
+    if (media.videoWidth === 0) media.before(h("p.notice.warn", { role: "status" }, SOUND_ONLY));
+  };
+  signal.addEventListener("abort", () => {
+    media.removeAttribute("src");
+    media.load(); // frees the connection
+  });
+  return media;
+}
+
+function pdfViewer({ path }, signal) {
+  // Without a viewer, as on many phones, the frame would save the document under a random name.
+  if (!navigator.pdfViewerEnabled) return empty("This browser has no PDF viewer. Download the file to read it.");
+  const placeholder = empty("Loading…");
+  pdfFrame(path, `Preview of ${titleOf(path)}`, signal).then(
+    (frame) => placeholder.replaceWith(frame),
+    () => placeholder.replaceWith(empty(INTERRUPTED)),
+  );
+  return placeholder;
 }
 
 function body({ kind, text, self }, signal) {
   if (kind === "image") return picture(self);
-  if (kind === "audio") return player(self, signal);
-  if (kind === "pdf") return pdfViewer(self.path, signal);
-  if (kind === "binary") return empty("This file is not text, an image, a PDF or audio, so it has no preview.");
+  if (kind === "audio" || kind === "video") return player(kind, self, signal);
+  if (kind === "pdf") return pdfViewer(self, signal);
+  if (kind === "binary") return empty("This file's format has no preview.");
   return text ? h("pre", { tabindex: 0, role: "region", "aria-label": "File content" }, text.replace(/\r\n?/g, "\n")) : empty("This file is empty.");
 }
 
@@ -79,7 +105,7 @@ export function previewDialog(path, sequence = null) {
   }
 
   dialog.addEventListener("keydown", (event) => {
-    const isTaken = event.altKey || event.ctrlKey || event.metaKey || event.shiftKey || event.target.matches("select, audio");
+    const isTaken = event.altKey || event.ctrlKey || event.metaKey || event.shiftKey || event.target.matches("select, audio, video");
     if (sequence && !isTaken && event.key in DIRECTIONS) event.preventDefault(), step(DIRECTIONS[event.key]);
   });
   dialog.addEventListener("close", () => shown.abort());

@@ -239,7 +239,7 @@ def test_text_preview_handles_encodings_and_large_files(client, home, page):
     for name, selector, text in (
         ("bom", "pre", "Größe\n"),
         ("long", "pre", long[: TEXT_SIZE_MAX // 2]),
-        ("zeros", ".preview", "This file is not text, an image, a PDF or audio, so it has no preview."),
+        ("zeros", ".preview", "This file's format has no preview."),
         ("huge.gif", ".preview", "An image above 32.0 MiB has no preview; download it"),
     ):
         page.press(name)
@@ -264,7 +264,7 @@ def test_previewed_files_never_run(client, home, page):
         page.press(name)
         page.shows("pre", SCRIPT)
         page.press("Close")
-        assert error_of(page, "get", "image", path=f"{home}/{name}") == "not_an_image"
+        assert error_of(page, "get", "media", path=f"{home}/{name}") == "not_media"
     for name, width in (("gif.html", 1), ("a.svg", 7)):
         page.press(name)
         image = page.find(".preview img")
@@ -395,7 +395,7 @@ def test_key_without_the_right_is_told_why_and_changes_nothing(client, home, pag
     page.shows(".banner")
     assert refusals(page, "a")["Restore a copy…"] == "Your key lacks the “read” right"
     assert {
-        *(error_of(page, "get", name, path=path) for name in ("preview", "image", "file", "object")),
+        *(error_of(page, "get", name, path=path) for name in ("preview", "media", "file", "object")),
         error_of(page, "get", "archive", path=home),
         error_of(page, "post", "share", path=path, lifetime_s=60),
     } == {"access_denied"}

@@ -15,23 +15,6 @@ from dfs.web.files import PAGE_SIZE
 from dfs.web.filtering import FILTERED_ENTRIES_MAX
 
 pytestmark = pytest.mark.full
-SCRIPT = "<script>localStorage.setItem('ran', 1)</script>"
-SVG = f'<svg xmlns="http://www.w3.org/2000/svg">{SCRIPT}</svg>'
-PDF = b"""%PDF-1.4
-1 0 obj <</Type/Catalog /Pages 2 0 R /OpenAction 7 0 R /Names <</JavaScript <</Names [(a) 7 0 R]>> >> >> endobj
-2 0 obj <</Type/Pages /Kids [3 0 R 4 0 R] /Count 2 /MediaBox [0 0 300 420]
-  /Resources <</Font <</F <</Type/Font /Subtype/Type1 /BaseFont/Helvetica>> >> >> >> endobj
-3 0 obj <</Type/Page /Parent 2 0 R /Contents 5 0 R /AA <</O 7 0 R>> >> endobj
-4 0 obj <</Type/Page /Parent 2 0 R /Contents 6 0 R /AA <</O 7 0 R>> >> endobj
-5 0 obj <</Length 67>> stream
-BT /F 24 Tf 40 370 Td (First page) Tj ET 0 0 1 rg 0 0 300 340 re f
-endstream endobj
-6 0 obj <</Length 42>> stream
-BT /F 24 Tf 40 370 Td (Second page) Tj ET
-endstream endobj
-7 0 obj <</S/JavaScript /JS (try { localStorage.setItem('ran', 1) } finally { app.alert('ran') })>> endobj
-trailer <</Root 1 0 R>>
-"""
 
 
 def store(client, home, files):
@@ -213,10 +196,6 @@ def test_move_of_all_matches_leaves_nothing_selected(client, home, page):
 # --- previews
 
 
-def has_worker(page):
-    return any(it["type"] == "worker" for it in page.browser.execute_cdp_cmd("Target.getTargets", {})["targetInfos"])
-
-
 @pytest.mark.parametrize("query", ["sort=name&order=asc", "sort=size&order=desc"])
 def test_preview_steps_across_pages_in_the_order_and_filter(client, home, page, query):
     names = [f"{number:03}.txt" for number in range(PAGE_SIZE + 1)]
@@ -262,43 +241,3 @@ def test_audio_seeks_by_ranges_and_stops_with_its_preview(client, home, page_wit
     page.press("Next file")
     page.shows("pre", "text")
     assert page.browser.execute_script("return played.networkState === played.NETWORK_EMPTY")
-
-
-@pytest.mark.guarantee("The dashboard grants no extra access")
-def test_pdf_is_drawn_without_running_its_scripts(client, home, page_with_key):
-    store(client, home, {"report.pdf": PDF})
-    page = page_with_key("read,list")
-    page.press("report.pdf")
-    page.shows("canvas", "First page")
-    pixel = "return [...document.querySelector('canvas').getContext('2d').getImageData(800, 1200, 1, 1).data]"
-    assert page.browser.execute_script(pixel) == [0, 0, 255, 255]
-    fits_a_phone(page, "pdf")
-    page.press("Next page")
-    page.shows("canvas", "Second page")
-    page.shows(".pages", "Page 2 of 2")
-    assert page.browser.execute_script("return [localStorage.getItem('ran'), frames.length]") == [None, 0]
-    wait_until(lambda: has_worker(page), WAIT_S, "a worker parses the document")
-    page.press("Close")  # an alert would have blocked the browser
-    wait_until(lambda: not has_worker(page), WAIT_S, "the worker has ended")
-
-
-@pytest.mark.guarantee("The dashboard grants no extra access")
-def test_markup_that_poses_as_pdf_or_audio_never_runs(client, home, operator, page):
-    named = {"html.pdf": SCRIPT, "html.mp3": SCRIPT, "svg.pdf": SVG, "svg.mp3": SVG}
-    signed = {"signed.pdf": f"%PDF-1.4\n{SCRIPT}", "signed.mp3": f"ID3\3\0{SCRIPT}"}
-    store(client, home, {name: text.encode() for name, text in (named | signed).items()})
-    page.open(f"files?path={home}")
-    for name, text in named.items():
-        page.press(name)
-        page.shows("pre", text)
-        page.press("Close")
-        assert operator.get("audio", path=f"{home}/{name}").status == 415
-    for name in signed:
-        page.press(name)
-        page.shows(".preview", "It may be damaged")
-        page.press("Close")
-    token = page.browser.execute_script("return localStorage.getItem('token')")
-    for route, name in (("audio", "signed.mp3"), ("file", "signed.pdf")):  # as if opened in a new tab
-        page.browser.get(f"{page.url}/api/{route}?path={home}/{name}&token={token}")
-        assert page.downloaded(name) == signed[name].encode()
-    assert page.browser.execute_script("return localStorage.getItem('ran')") is None

@@ -1,10 +1,10 @@
-"""Tests of the detection of image and audio formats, and of text encodings."""
+"""Tests of the detection of image, audio and video formats, and of text encodings."""
 
 import random
 
 import pytest
 
-from dfs.web.content_types import ENCODINGS, audio_type, decode, image_type, is_binary
+from dfs.web.content_types import ENCODINGS, decode, is_binary, media_type
 
 TEXT = "Größe: 5 €\r\n\tnaïve \x1b[31mlog\x1b[0m\n"
 UNICODE = ("UTF-8", "UTF-16LE", "UTF-16BE")
@@ -68,12 +68,12 @@ def test_every_offered_encoding_decodes_any_bytes():
         ("A.SVG", b"<?xml version='1.0'?><svg/>", "image/svg+xml"),
         ("a.html", b"<svg/>", None),
         ("a.png", b"<html>", None),
-        ("a.wav", b"RIFF\0\0\0\0WAVEfmt ", None),
+        ("a.webp", b"RIFF\0\0\0\0AVI LIST", None),
         ("cars.txt", b"BMW and others", None),
     ],
 )
 def test_image_type_follows_the_content(name, head, expected):
-    assert image_type(name, head) == expected
+    assert media_type(name, head) == expected
 
 
 @pytest.mark.parametrize(
@@ -87,12 +87,16 @@ def test_image_type_follows_the_content(name, head, expected):
         ("a", b"OggS\0" + bytes(23) + b"OpusHead", "audio/ogg"),
         ("a", b"\0\0\0\x20ftypM4A ", "audio/mp4"),
         ("a.M4A", b"\0\0\0\x20ftypisom", "audio/mp4"),
-        ("a.mp4", b"\0\0\0\x20ftypisom", None),
+        ("a.mp4", b"\0\0\0\x20ftypisom", "video/mp4"),
+        ("a", b"\0\0\0\x14ftypqt  ", "video/mp4"),
+        ("a", b"\x1a\x45\xdf\xa3\x9f", "video/webm"),
+        ("a.mp4", b"\0\0\0\x18ftypheic", None),
+        ("a.mp4", b"The ftyp box comes first", None),
         ("a.ogv", b"OggS\0" + bytes(23) + b"\x80theora", None),
         ("a.mp3", "\ufefftext".encode("utf-16-le"), None),
         ("a.mp3", b"ID3 is a format of tags", None),
         ("a.m4a", b"<html><script>", None),
     ],
 )
-def test_audio_is_detected_by_its_content(name, head, expected):
-    assert audio_type(name, head) == expected
+def test_audio_and_video_are_detected_by_their_content(name, head, expected):
+    assert media_type(name, head) == expected
