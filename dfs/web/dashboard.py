@@ -88,10 +88,11 @@ class Dashboard:
             ("GET", "/api/archive"): archives.download,
             ("POST", "/api/selection"): archives.select,
             ("POST", "/api/share"): self._shares.create,
+            ("POST", "/api/share/end"): self._shares.end,
             **buckets.routes(),
             **files.routes(node, buckets),
             **previews.ROUTES,
-            **history.ROUTES,
+            **history.routes(node),
             **versions.ROUTES,
         }
         self._public_routes: PublicRoutes = {  # other sites may link to these

@@ -181,7 +181,7 @@ def test_a_directory_returns_to_the_end_of_a_second_but_the_start_of_a_minute(cl
     cluster.mark()
     write(cluster, client, b"later")
     at_ms = listed_ms - listed_ms % max(1000, precision_ms)
-    restore_at(dashboard_call(client, "/top", at_ms=at_ms, precision_ms=precision_ms))
+    restore_at(client, dashboard_call(client, "/top", at_ms=at_ms, precision_ms=precision_ms))
     assert read(client) == expected
 
 
