@@ -145,6 +145,7 @@ def populate(world: World, user: User) -> tuple[list[str], str]:
 def test_no_sequence_of_requests_destroys_replaces_or_hides_anything() -> None:
     omitted = LOCKS | WRITE_BACK | {m.KeepDirectory}  # the last only adds a mark, which prevents a removal
     omitted |= {m.UndeleteMany}  # it has the rights of `Undelete`
+    omitted |= {m.EndShareLink}  # it names no entry
     kinds = sorted({kind for kind in MUTATIONS if OPERATIONS[kind].rights} - omitted, key=lambda kind: kind.__name__)
     accepted: Counter[type[m.Message]] = Counter()
     for seed in range(6):
