@@ -21,7 +21,7 @@ from dfs.client.calls.attributes import normalized_status
 from dfs.client.filesystem import many_reader
 from dfs.client.status import resolved_status
 from dfs.documents import Json
-from dfs.errors import AccessDenied, Conflict, DfsError, LimitExceeded, NotADirectory
+from dfs.errors import AccessDenied, Conflict, DfsError, LimitExceeded, NotADirectory, NotFound
 from dfs.http.messages import Request, Response
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind
@@ -38,13 +38,14 @@ BATCH_SIZE: Final = 4 * 1024 * 1024  # bytes of small files that are read togeth
 SPOOL_MEMORY_SIZE: Final = 4 * 1024 * 1024  # bytes of a central directory or listing; more goes to a temporary file
 SELECTION_MAX: Final = 10_000  # names, which the session keeps in memory
 SELECTION_SIZE_MAX: Final = 4 * 1024 * 1024  # bytes of these names as JSON
+CHECKED_NAMES_MAX: Final = 1000  # of a selection, before its download; each takes a request to the masters
 _RIGHTS: Final = m.KeyRights.READ | m.KeyRights.LIST
 
 
 def select(call: Call) -> Json:
     """Store names of the directory `path`, which are too many for a URL, and return their ID for `download`.
 
-    A session keeps only its latest selection, because the page starts the download at once.
+    A session keeps only its latest selection, because the page starts the download at once, unless names are `missing`.
     """
     names = sorted(read_json(call.request, set[str], SELECTION_SIZE_MAX))
     if not 0 < len(names) <= SELECTION_MAX:
@@ -52,9 +53,18 @@ def select(call: Call) -> Json:
     for name in names:
         paths.check_name(name)
     root = resolved_status(call.client, call.path)
-    check_readable(call.client, root)  # the page can show this error, but not one of the download
+    check_readable(call.client, root)
+    missing = [name for name in names[:CHECKED_NAMES_MAX] if _is_missing(call.client, paths.join(root.path, name))]
     call.session.selection = (selection_id := secrets.token_hex(8)), names
-    return {"selection": selection_id}
+    return {"selection": selection_id, "missing": missing}
+
+
+def _is_missing(client: DfsClient, path: str) -> bool:
+    try:
+        client.lstat(path)
+    except NotFound:
+        return True
+    return False
 
 
 def download(call: Call) -> Response:
@@ -120,7 +130,9 @@ class _Archive:
         with tempfile.SpooledTemporaryFile(SPOOL_MEMORY_SIZE) as central:
             try:
                 yield from self._encode(ZipEncoder(central))
-            except Exception:  # the server then closes the connection without the last chunk
+            except Exception as error:  # the server then closes the connection without the last chunk
+                if isinstance(error, DfsError):
+                    self._session.archive_failure = {"id": secrets.token_hex(8), "message": error.message}
                 yield failure_trailer()
                 raise
 

@@ -209,6 +209,7 @@ class Dashboard:
             "cluster": self._node.access.cluster,
             "version": __version__,
             "name": call.session.name,
+            "archive_failure": call.session.archive_failure,
             "is_operator": key is None,
             "root": paths.ROOT if key is None else key.root,
             "shows_ancestors": key is not None and bool(key.granted),

@@ -52,6 +52,7 @@ class Session:
     token: str = field(default_factory=secrets.token_urlsafe, repr=False)
     slots: threading.Semaphore = field(default_factory=lambda: threading.Semaphore(REQUESTS_PER_SESSION_MAX))
     selection: tuple[str, Sequence[str]] = field(default=("", ()), repr=False)  # see dfs.web.archives.select
+    archive_failure: dict[str, str] | None = None  # the ID and message of the latest one, which the page polls for
 
     @property
     def name(self) -> str:

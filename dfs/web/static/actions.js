@@ -2,15 +2,16 @@
 
 import { downloadUrl, get, post } from "./api.js";
 import { detailsDialog } from "./buckets.js";
-import { confirmDialog, formDialog } from "./dialogs.js";
+import { confirmDialog, contentDialog, formDialog } from "./dialogs.js";
 import { h, redraw } from "./dom.js";
-import { count, duration, name, size, time } from "./format.js";
+import { archiveUrl, downloadSelection, startDownload } from "./downloads.js";
+import { count, duration, name, number, size, time } from "./format.js";
 import { deletionNote, keepsVersions } from "./keeping.js";
 import { fileSequence } from "./listing.js";
-import { join, leafOf, parentOf, snapshotsOf, splitSnapshot, withSuffix } from "./paths.js";
+import { isBelow, join, leafOf, parentOf, snapshotsOf, splitSnapshot, withSuffix } from "./paths.js";
 import { previewDialog } from "./preview.js";
 import { isGranted, may, refusal } from "./rights.js";
-import { archiveUrl, downloadSelection, shareDialog } from "./sharing.js";
+import { shareDialog } from "./sharing.js";
 import { link, prose } from "./widgets.js";
 
 const LISTED_MAX = 8; // names in a confirmation
@@ -21,6 +22,11 @@ export const quoted = (text) => `“${name(text)}”`;
 const isVersioned = ({ data }, { path }) => Boolean(data?.versioning ?? data?.history ?? data?.versioned?.some((root) => root.path === path));
 const subject = (entries) => (entries.length === 1 ? quoted(entries[0].name) : count(entries.length, "item"));
 
+function listed(names) {
+  const shown = names.slice(0, LISTED_MAX).map(quoted).join(", ");
+  return names.length > LISTED_MAX ? `${shown} and ${number(names.length - LISTED_MAX)} more` : shown;
+}
+
 /** Show the outcome of a change in a notice, and load the view again. */
 export function report(state, successes, failures = []) {
   state.notice = h("div",
@@ -29,7 +35,10 @@ export function report(state, successes, failures = []) {
   redraw(true);
 }
 
-/** Apply `change` to each entry, and return [[entry, result]] and the error messages. Throw if every change fails. */
+/** Tell the selection that paths no longer exist. */
+const announceGone = (paths) => dispatchEvent(new CustomEvent("dfs-gone", { detail: paths }));
+
+/** Delete or move each entry with `change`, and return [[entry, result]] and the error messages. Throw if every change fails. */
 async function changeEach(entries, verb, change) {
   const [done, failed] = [[], []];
   for (const entry of entries) {
@@ -41,6 +50,7 @@ async function changeEach(entries, verb, change) {
     }
   }
   if (!done.length) throw failed[0][1];
+  announceGone(done.map(([entry]) => entry.path));
   const failures = failed.map(([entry, error]) => [`Could not ${verb} ${quoted(entry.name)}: `, prose(error.message)]);
   const skipped = entries.length - done.length - failed.length;
   return [done, skipped ? [...failures, `Skipped the other ${count(skipped, "item")}.`] : failures];
@@ -64,16 +74,43 @@ function deletionOutcomes(done, note) {
   ];
 }
 
-async function remove(state, entries) {
+/** Whether an entry is or contains a versioned directory with files or old versions, which the masters do not delete. */
+async function holdsVersions(roots, entry) {
+  for (const { path, is_mirrored } of roots) {
+    if (is_mirrored || !isBelow(path, entry.path)) continue;
+    const root = await get("stat", { path }).catch(() => null); // without an answer, the deletion reports the error
+    if (root?.file_count > 0) return true;
+  }
+  return false;
+}
+
+const undeletableNotice = (entries) => h("p.notice.warn",
+  `${listed(entries.map((entry) => entry.name))} cannot be deleted. `,
+  prose("A versioned directory, and any directory that contains it, stays while it has files or old versions. "
+    + "Delete its files, and then their versions with `dfs versions rm`."));
+
+async function remove(state, chosen) {
+  const { versioned = [], versioning } = state.data;
   const settings = await get("trash/settings").catch((error) => report(state, [], [prose(error.message)]));
   if (!settings) return;
-  const [isKept, note] = [keepsVersions(state.data?.versioning), deletionNote(state.data?.versioning)];
+  const entries = [];
+  const undeletable = [];
+  for (const entry of chosen) {
+    const group = (await holdsVersions(versioned, entry)) ? undeletable : entries;
+    group.push(entry);
+  }
+  if (!entries.length) {
+    contentDialog({ title: `Cannot delete ${subject(chosen)}`, content: undeletableNotice(undeletable) });
+    return;
+  }
+  const [isKept, note] = [keepsVersions(versioning), deletionNote(versioning)];
   await confirmDialog({
     title: `Delete ${subject(entries)}?`,
     message: [summary(entries),
       settings.keep_s ? h("p", `Deleted items stay in the trash for ${duration(settings.keep_s)}, and can be restored until then.`)
         : !isKept && h("p.notice.warn", `The trash is disabled on this cluster, so only what a snapshot ${note ? "or a version " : ""}contains can be restored.`),
-      note && h("p", note)],
+      note && h("p", note),
+      undeletable.length > 0 && undeletableNotice(undeletable)],
     action: settings.keep_s ? "Move to trash" : note ? "Delete" : "Delete permanently",
     isDanger: true,
     async run() {
@@ -91,6 +128,7 @@ function rename(state, entry) {
     async run(values) {
       if (values.name === entry.name) return;
       const renamed = await post("rename", { path: entry.path, name: values.name });
+      announceGone([entry.path]);
       report(state, [`Renamed ${quoted(entry.name)} to ${quoted(renamed.name)}.`]);
     },
   });
@@ -164,7 +202,34 @@ async function restoreCopy(state, entry) {
 /** Show a file. In the listing of a directory, the preview steps to the other files. */
 export const preview = ({ data, query }, { path }) => previewDialog(path, data?.self?.type === "directory" ? fileSequence({ ...query, path: data.self.path }, data) : null);
 
-const download = (state, entries) => downloadSelection(parentOf(entries[0].path), entries.map((entry) => entry.name)).catch((error) => report(state, [], [prose(error.message)]));
+export function reportFailedDownload(state, { message }) {
+  if (document.querySelector("dialog[open]")) { // it would cover a notice
+    contentDialog({ title: "The download failed", content: h("p.notice.bad", { role: "alert" }, prose(message)) });
+  } else {
+    report(state, [], [["The download failed. ", prose(message)]]);
+  }
+}
+
+/** Handle a click anywhere in the page: if it is on a link that downloads from the cluster, report a refusal. */
+export function onDownloadClick(state, event) {
+  const anchor = event.target.closest('a[download][href^="/api/"]');
+  if (!anchor) return;
+  event.preventDefault();
+  startDownload(anchor.href).catch((error) => reportFailedDownload(state, error));
+}
+
+async function download(state, entries) {
+  const directory = parentOf(entries[0].path);
+  try {
+    const missing = await downloadSelection(directory, entries.map((entry) => entry.name));
+    if (!missing.length) return;
+    announceGone(missing.map((leaf) => join(directory, leaf)));
+    const fact = missing.length === 1 ? "no longer exists, and is" : "no longer exist, and are";
+    report(state, [], [`Nothing was downloaded: ${listed(missing)} ${fact} no longer selected.`]);
+  } catch (error) {
+    reportFailedDownload(state, error);
+  }
+}
 
 /** Return the actions that apply to several entries, in the form that `openMenu` takes. */
 export const selectionActions = (state, entries) => [

@@ -1,5 +1,6 @@
 // The application: login, routing, polling and the page frame.
 
+import { onDownloadClick, reportFailedDownload } from "./actions.js";
 import * as api from "./api.js";
 import * as cluster from "./cluster.js";
 import { h, patch, redraw } from "./dom.js";
@@ -35,7 +36,15 @@ async function load(key, fetcher, isUnwanted = () => false) {
   redraw();
 }
 
-const loadSession = () => api.hasToken() && load("session", () => api.get("session"));
+/** The session also tells why an archive broke off after its download had started. */
+async function loadSession() {
+  if (!api.hasToken()) return;
+  const earlier = state.session;
+  await load("session", () => api.get("session"));
+  const failure = state.session?.archive_failure;
+  if (earlier && failure && failure.id !== earlier.archive_failure?.id) reportFailedDownload(state, failure);
+}
+
 const loadCluster = () => state.session?.is_operator && load("cluster", () => api.get("cluster"));
 const loadData = (isUnwanted) => state.session && load("data", () => state.view.load?.(state), isUnwanted);
 
@@ -177,6 +186,7 @@ let frame = 0;
 addEventListener("dfs-redraw", () => (frame ||= setTimeout(() => ((frame = 0), render()), 16)));
 addEventListener("dfs-reload", () => (loadData(), redraw()));
 addEventListener("hashchange", route);
+addEventListener("click", (event) => onDownloadClick(state, event));
 for (const type of ["dragover", "dragleave", "drop"]) addEventListener(type, onDrag);
 
 const poll = (key, loader, intervalMs) => setInterval(() => pending[key] || document.hidden || loader(), intervalMs);

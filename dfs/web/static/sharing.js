@@ -1,6 +1,6 @@
-// Share links, and the download of a directory or a selection as a ZIP archive.
+// The dialogs that create and end share links.
 
-import { post, tokenUrl } from "./api.js";
+import { post } from "./api.js";
 import { contentDialog, formDialog } from "./dialogs.js";
 import { h } from "./dom.js";
 import { name, time } from "./format.js";
@@ -8,14 +8,6 @@ import { button, copyField } from "./widgets.js";
 
 const LIFETIMES = [["3600", "1 hour"], ["86400", "1 day"], ["604800", "7 days"]];
 const LOOPBACK = /^(localhost|127\.[\d.]+|\[::1\])$/;
-
-export const archiveUrl = (path) => tokenUrl("archive", { path });
-
-/** Start the download of some entries of a directory. Their names do not fit in a URL, so they are sent first. */
-export async function downloadSelection(path, names) {
-  const { selection } = await post("selection", { path }, names);
-  h("a", { href: tokenUrl("archive", { path, selection }), download: true }).click();
-}
 
 /** Ask for a link, or for confirmation if `url` is given, and end that link. */
 export async function endLinkDialog(url = "") {
