@@ -20,8 +20,9 @@ from dfs.client import DfsClient, DfsFile
 from dfs.client.calls.attributes import normalized_status
 from dfs.client.filesystem import many_reader
 from dfs.client.status import resolved_status
+from dfs.client.versioning.lookup import entry_at
 from dfs.documents import Json
-from dfs.errors import AccessDenied, Conflict, DfsError, LimitExceeded, NotADirectory, NotFound
+from dfs.errors import AccessDenied, Conflict, DfsError, LimitExceeded, NotADirectory
 from dfs.http.messages import Request, Response
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind
@@ -54,17 +55,9 @@ def select(call: Call) -> Json:
         paths.check_name(name)
     root = resolved_status(call.client, call.path)
     check_readable(call.client, root)
-    missing = [name for name in names[:CHECKED_NAMES_MAX] if _is_missing(call.client, paths.join(root.path, name))]
+    missing = [name for name in names[:CHECKED_NAMES_MAX] if not entry_at(call.client, paths.join(root.path, name))]
     call.session.selection = (selection_id := secrets.token_hex(8)), names
     return {"selection": selection_id, "missing": missing}
-
-
-def _is_missing(client: DfsClient, path: str) -> bool:
-    try:
-        client.lstat(path)
-    except NotFound:
-        return True
-    return False
 
 
 def download(call: Call) -> Response:
