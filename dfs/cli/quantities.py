@@ -114,7 +114,7 @@ class SizeBound(click.ParamType):  # type: ignore[type-arg]
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Bound:
         match = re.fullmatch(rf"([+-]?){SIZE_PATTERN.pattern}", value, re.IGNORECASE)
-        if match is None:
+        if match is None or "." in value:  # a comparison counts whole units
             self.fail(f"{value!r} is not a size; use +10M for larger or -10M for smaller", param, ctx)
         return Bound(match[1], int(match[2]), SIZE_UNITS[match[3].lower()])
 

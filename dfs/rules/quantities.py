@@ -5,11 +5,12 @@ import re
 from collections.abc import Mapping
 from datetime import datetime
 from typing import Final
+lazy from fractions import Fraction
 
 from dfs.errors import ConfigError
 
 SIZE_MAX: Final = 1 << 62  # bytes; anything larger must be a typo
-SIZE_PATTERN: Final = re.compile(r"(\d{1,19})\s*(?:([ckmgtb]?)(?:i?b)?)", re.IGNORECASE)
+SIZE_PATTERN: Final = re.compile(r"(\d{1,19}(?:\.\d{1,12}(?=\s*[kmgt]))?)\s*([ckmgtb]?)(?:i?b)?", re.IGNORECASE)
 SIZE_UNITS: Final = {"": 1, "b": 1, "c": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30, "t": 1 << 40}
 DURATION_MAX_S: Final = 3650 * 86400.0  # ten years; a higher value is a typo
 
@@ -18,11 +19,11 @@ _DURATION_UNITS: Final = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86400, "
 
 
 def parse_size(text: str) -> int:
-    """Return bytes for `100`, `64K`, `64KiB`, `10M`, `1G`; raise `ValueError`."""
+    """Return bytes for `100`, `64K`, `64KiB`, `10M`, `1.5G`, rounded up; raise `ValueError`."""
     match = SIZE_PATTERN.fullmatch(text.strip())
     if match is None:
         raise ValueError(f"{text!r} is not a size; use bytes, or a number with K, M, G or T (powers of 1024)")
-    size = int(match[1]) * SIZE_UNITS[match[2].lower()]
+    size = math.ceil(Fraction(match[1]) * SIZE_UNITS[match[2].lower()])
     if size > SIZE_MAX:
         raise ValueError(f"{text!r} exceeds the maximum file size")
     return size

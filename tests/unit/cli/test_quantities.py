@@ -7,7 +7,7 @@ import click
 import pytest
 
 from dfs.cli.group import cli
-from dfs.cli.quantities import Duration, Seconds
+from dfs.cli.quantities import Duration, Seconds, Size, SizeBound
 from dfs.config import KIB, MIB
 from dfs.config.values import CLUSTER_VALUES
 
@@ -51,3 +51,14 @@ def test_a_rate_means_the_same_everywhere(text: str, rate: int) -> None:
     assert len(limits) >= 4
     assert {limit.convert(text, None, None) for limit in limits} == {parse(text) for parse in settings} == {rate}
     assert {limit.convert("1000", None, None) for limit in limits} == {1000 * KIB}
+
+
+@pytest.mark.parametrize(("text", "size"), [("1.5G", 1536 * MIB), ("0.5 KiB", 512), ("0.0001k", 1), ("7", 7)])
+def test_a_size_with_a_unit_can_have_a_fraction(text: str, size: int) -> None:
+    assert Size().convert(text, None, None) == size
+
+
+@pytest.mark.parametrize(("kind", "text"), [(Size(), "1.5"), (Size(), "1.5B"), (Size(), "1,5G"), (SizeBound(), "1.5G")])
+def test_a_fraction_of_a_byte_or_in_a_comparison_is_refused(kind: click.ParamType, text: str) -> None:
+    with pytest.raises(click.BadParameter, match="is not a size"):
+        kind.convert(text, None, None)
