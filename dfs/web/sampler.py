@@ -41,6 +41,8 @@ HISTORY_STEP_S: Final = 5.0  # between the points of the history, and between sa
 HISTORY_S: Final = 3600.0
 PAUSE_FACTOR: Final = 40  # the pause is at least this many times the leader's time for one request, up to the step
 FIRST_SAMPLE_WAIT_S: Final = 15.0
+LEADER_CHANGE_MAX_S: Final = 12.0  # the age up to which a sample outlasts a leader change; the page warns at 15
+REPORT_INTERVALS: Final = 3  # the heartbeat intervals in which running chunk servers report to a new leader
 SPACE_AGE_MAX_S: Final = 10.0
 BUCKETS_AGE_MAX_S: Final = 15.0
 SPACE_ROWS_MAX: Final = 12  # of the largest directories, and of the fullest quotas
@@ -53,6 +55,7 @@ class ClusterSample(NamedTuple):
     document: Json  # the keys `status`, `df` and `findings`
     cluster: GetClusterStatusReply | None  # None if no leader answered
     term: int  # the highest Raft term that a master reported
+    is_changing_leader: bool  # an election is possible, or the chunk servers may not have found its winner yet
 
 
 class Reading(NamedTuple):
@@ -98,7 +101,7 @@ class Sampler:
         self._history: deque[Json] = deque(maxlen=int(HISTORY_S / HISTORY_STEP_S))
         self._space: tuple[float, Json] | None = None
         self._buckets: Sequence[BucketSetting] = ()
-        self._surveyed_s = self._watched_s = -math.inf
+        self._surveyed_s = self._watched_s = self._settled_s = -math.inf
         self._space_lock = threading.Lock()
         self._is_ready, self._is_watched, self._is_stopped = Event(), Event(), Event()
         self._thread = threading.Thread(target=self._run, name="dfs sampler", daemon=True)
@@ -161,7 +164,12 @@ class Sampler:
         status, live = status_json(diagnose(seen)), [server for server in seen.servers if server.state != "dead"]
         df = None if seen.cluster is None else df_json(seen.cluster, *room(live)) | share_json(seen.versioned)
         term = max((master.term for master in seen.masters), default=0)
-        return ClusterSample({"status": status, "df": df, "findings": status["findings"]}, seen.cluster, term)
+        if seen.report is None:
+            is_changing = len(seen.masters) > len(seen.unresponsive)
+        else:
+            is_changing = seen.report.leading_s < REPORT_INTERVALS * seen.report.rules.heartbeat_interval_s
+        document = {"status": status, "df": df, "findings": status["findings"]}
+        return ClusterSample(document, seen.cluster, term, is_changing)
 
     def forget_buckets(self) -> None:
         """Make the next sample survey the bucket settings again."""
@@ -189,12 +197,16 @@ class Sampler:
     def run_once(self) -> float:
         """Take a sample, and return the shortest pause before the next."""
         sample, statistics, cost_s = self._sample_cluster(), None, 0.0
+        if sample.is_changing_leader and time.monotonic() - self._settled_s < LEADER_CHANGE_MAX_S:
+            return WATCHED_PAUSE_S  # the sample would report healthy servers and their chunks as lost
         if sample.cluster is not None:
             with contextlib.suppress(DfsError):  # the leader has just failed, which the next sample shows
                 began_s = time.monotonic()
                 statistics = self._client.inspection.statistics()
                 cost_s = time.monotonic() - began_s
         now = self._latest = Reading(time.monotonic(), int(time.time() * 1000), sample, statistics)
+        if not sample.is_changing_leader:
+            self._settled_s = now.monotonic_s
         self._is_ready.set()
         if self._charted is None or now.monotonic_s - self._charted.monotonic_s >= HISTORY_STEP_S:
             self._history.append(history_point(self._charted, now))

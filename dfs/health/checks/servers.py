@@ -102,6 +102,7 @@ def _check_heartbeats(server: ServerStatus, log_reason: str, *, has_groups: bool
             todo = "fix the logged cause, then restart the server (for a local cluster: `dfs down`, then `dfs up`)"
         if code is Code.SERVER_LATE and age_s < 0:
             summary = f"chunk server {name} has not reported to the new leader yet"
+            todo = todo if log_reason else "wait a few seconds; if it still has not reported, check that it is running"
     yield problem(code, f"{name} ({server.info.address})", what, why, todo, summary=summary, node=name)
 
 
