@@ -170,7 +170,7 @@ def _damaged(source: str, cause: str) -> ConfigError:
 
 
 def _not_a_key_file(source: str, cause: str) -> ConfigError:
-    return ConfigError(f"{source} is not a key file: {cause}; an administrator creates key files with `dfs key create`")
+    return ConfigError(f"the file {source} is not a key file: {cause}; an administrator can run `dfs key create`")
 
 
 def _checksum(key: AccessKey) -> bytes:

@@ -23,12 +23,16 @@ ACCESS: Final = {  # the actions on objects and on the bucket; all but the first
 }
 
 
+def _check_prefix(prefix: str) -> None:
+    if "*" in prefix or "?" in prefix or "//" in f"/{prefix}":
+        raise S3Error("InvalidArgument", "Enter the start of the names, such as logs/, without *, ? or extra slashes.")
+
+
 def policy_content(access: str, bucket: str, prefix: str) -> bytes:
     """Return the policy that allows everyone one kind of `ACCESS` to the keys that begin with `prefix`."""
     if access not in ACCESS:
         raise S3Error("InvalidArgument", f"The access must be one of {', '.join(ACCESS)}.")
-    if not set("*?").isdisjoint(prefix):
-        raise S3Error("InvalidArgument", "The prefix must not contain * or ?.")
+    _check_prefix(prefix)
     (on_objects, on_bucket), arn = ACCESS[access], actions.ARN + bucket
 
     def allow(names: Sequence[str], resource: str, **more: object) -> Json:
@@ -77,6 +81,7 @@ def describe_cors(content: bytes | None) -> Json:
 
 def with_expiry(content: bytes | None, prefix: str, days: str) -> bytes:
     """Return lifecycle rules with one more."""
+    _check_prefix(prefix)
     rule = (
         fields(Status="Enabled") + element("Filter", fields(Prefix=prefix)) + element("Expiration", fields(Days=days))
     )

@@ -5,7 +5,8 @@ Settings are read and stored with the cluster secret, as in the gateway, so this
 
 import hashlib
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import suppress
+from functools import partial
 from itertools import islice
 
 import msgspec
@@ -60,9 +61,9 @@ class Buckets:
             ("GET", "/api/marks"): lambda call: self.annotate(call, call.client.stat(call.path), ()),
             ("GET", "/api/object"): self._describe_object,
             ("GET", "/api/bucket"): self._describe_bucket,
-            ("POST", "/api/bucket/access"): self._set_access,
-            ("POST", "/api/bucket/cors"): self._set_cors,
-            ("POST", "/api/bucket/expiry"): self._set_expiry,
+            ("POST", "/api/bucket/access"): partial(self._change, "policy"),
+            ("POST", "/api/bucket/cors"): partial(self._change, "cors"),
+            ("POST", "/api/bucket/expiry"): partial(self._change, "lifecycle"),
             ("GET", "/api/keys/settings"): for_operator(self._settings_of_key),
         }
 
@@ -112,11 +113,13 @@ class Buckets:
             return Effects(path, policy, lifecycle.enabled_rules(active["lifecycle"]))
         return Effects(path, policy, ())
 
-    def _why_inactive(self, path: str, kind: str, setting: Setting) -> str:
-        key = None
+    def _key_of(self, setting: Setting) -> KeyRecord | None:
         with suppress(NotFound):
-            key = self._node.keys.get(setting.key_id) if setting.key_id else None
-        return why_inactive(BucketSetting(path, kind, key, self._node.keys.now_ms()))
+            return self._node.keys.get(setting.key_id) if setting.key_id else None
+        return None
+
+    def _why_inactive(self, path: str, kind: str, setting: Setting) -> str:
+        return why_inactive(BucketSetting(path, kind, self._key_of(setting), self._node.keys.now_ms()))
 
     def _describe_object(self, call: Call) -> Json:
         """Return what HeadObject and GetObjectTagging would."""
@@ -154,53 +157,29 @@ class Buckets:
         content = {kind: setting.content for kind, setting in table.items()}
 
         def actor(kind: SettingKind) -> Json:
-            setting = table.get(kind)
-            problem = setting and self._why_inactive(status.path, kind, setting)
-            return {"key": setting and setting.key_id.hex(), "problem": problem or None}
+            if (setting := table.get(kind)) is None:
+                return {}
+            key = self._key_of(setting)
+            return {"key": key and _key_json(key), "problem": self._why_inactive(status.path, kind, setting)}
 
-        with _as_bad_request():
-            return {
-                "path": status.path,
-                "version": _version(status),
-                "policy": presets.describe_policy(content.get("policy"), name) | actor("policy"),
-                "cors": presets.describe_cors(content.get("cors")),
-                "lifecycle": {"rules": presets.describe_rules(content.get("lifecycle"))} | actor("lifecycle"),
-                "keys": None
-                if call.session.key
-                else [{"id": key.key_id.hex(), "name": key.name} for key in self._owners(status.path)],
-            }
+        policy = actor("policy") | presets.describe_policy(content.get("policy"), name)
+        if (stored := table.get("policy")) and not stored_policy(stored.content, name).effects:
+            policy |= presets.describe_policy(stored.content, stored.bucket or name) | {"is_renamed": True}
+        return {
+            "path": status.path,
+            "version": _version(status),
+            "policy": policy,
+            "cors": presets.describe_cors(content.get("cors")),
+            "lifecycle": {"rules": presets.describe_rules(content.get("lifecycle"))} | actor("lifecycle"),
+            "keys": None if call.session.key else [_key_json(key) for key in self._owners(status.path)],
+        }
 
-    def _set_access(self, call: Call) -> Json:
-        def content(change: _Change, name: str, _old: bytes | None) -> bytes | None:
-            return None if change.access == "private" else presets.policy_content(change.access, name, change.prefix)
-
-        return self._change(call, "policy", content)
-
-    def _set_cors(self, call: Call) -> Json:
-        def content(change: _Change, _name: str, _old: bytes | None) -> bytes | None:
-            return presets.cors_content(cors.parse_origins(change.origins)) if change.origins.strip() else None
-
-        return self._change(call, "cors", content)
-
-    def _set_expiry(self, call: Call) -> Json:
-        """Add a rule, or remove the rule `removed_id`. The other rules stay as they are."""
-
-        def content(change: _Change, _name: str, old: bytes | None) -> bytes | None:
-            if change.removed_id:
-                return old and lifecycle.without_rule(old, change.removed_id)
-            return presets.with_expiry(old, change.prefix, change.days.strip())
-
-        return self._change(call, "lifecycle", content)
-
-    def _change(
-        self, call: Call, kind: SettingKind, content_of: Callable[[_Change, str, bytes | None], bytes | None]
-    ) -> Json:
+    def _change(self, kind: SettingKind, call: Call) -> Json:
         change, status = call.body(_Change), self._bucket(call)
         if change.version != _version(status):
             raise WebError(409, "conflict", "the settings of the bucket have changed; open them again")
         name, old = paths.basename(status.path), settings_of(status).get(kind)
-        with _as_bad_request():
-            content = content_of(change, name, None if old is None else old.content)
+        content = _new_content(kind, change, name, None if old is None else old.content)
         settings = BucketSettings(self._node, paths.parent(status.path))
         if content is None:
             settings.delete(name, kind, status.inode)
@@ -227,6 +206,21 @@ class Buckets:
         return {"entries": [{"path": it.bucket, "kind": it.kind} for it in found]}
 
 
+def _new_content(kind: SettingKind, change: _Change, bucket: str, old: bytes | None) -> bytes | None:
+    """Return a setting after a change, or None to delete it. A change of the lifecycle adds or removes one rule."""
+    if kind == "policy":
+        return None if change.access == "private" else presets.policy_content(change.access, bucket, change.prefix)
+    if kind == "cors":
+        return presets.cors_content(cors.parse_origins(change.origins)) if change.origins else None
+    if change.removed_id:
+        return old and lifecycle.without_rule(old, change.removed_id)
+    return presets.with_expiry(old, change.prefix, change.days)
+
+
+def _key_json(key: KeyRecord) -> Json:
+    return {"id": key.key_id.hex(), "name": key.name, "expires_ms": key.expires_ms or None}
+
+
 def _is_bucket(status: FileStatus, roots: Sequence[str]) -> bool:
     """The default root is not recorded, so it counts only if no other is, or for a directory that has settings."""
     is_live = paths.SNAPSHOTS not in status.path.split("/") and status.path != paths.ROOT
@@ -246,11 +240,3 @@ def _mark(buckets: Sequence[Effects], path: str, status: FileStatus) -> Json | N
 
 def _version(status: FileStatus) -> str:
     return hashlib.sha256(msgspec.msgpack.encode((status.inode, sorted(settings_of(status).items())))).hexdigest()[:32]
-
-
-@contextmanager
-def _as_bad_request() -> Iterator[None]:
-    try:
-        yield
-    except S3Error as error:
-        raise bad_request(error.message) from None

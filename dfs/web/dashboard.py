@@ -20,6 +20,7 @@ from dfs.net.health_checks import LIVE_PATH
 from dfs.net.messages import DeniedRequest, KeyRights
 from dfs.runtime.log import get_logger
 from dfs.s3.credentials import Choice
+from dfs.s3.protocol.errors import S3Error
 from dfs.web import administration, archives, files, history, previews, shares, static_files, versions
 from dfs.web.buckets import Buckets
 from dfs.web.calls import Call, Handler, PublicRoutes, Routes, for_operator, json_response, parse_query, read_json
@@ -131,6 +132,8 @@ class Dashboard:
             response = _refusal(error)
         except DfsError as error:
             response = _refusal(from_dfs(error))
+        except S3Error as error:  # an invalid bucket setting
+            response = _refusal(bad_request(error.message))
         except BodyIncomplete as error:
             log.info("upload_incomplete", peer=request.peer, reason=str(error))
             response = _refusal(bad_request(f"nothing was stored: {error}"))

@@ -14,7 +14,7 @@ import secrets
 import threading
 import weakref
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -141,11 +141,8 @@ class Sessions:
             except ConfigError as error:
                 raise login_required(error.message) from None
         record, named = None, bytes.fromhex(key_id) if _KEY_ID.fullmatch(key_id) else b""
-        with slot(self._logins, "logins"):
-            try:
-                record = self._node.keys.get(named) if named else None
-            except NotFound:
-                pass
+        with slot(self._logins, "logins"), suppress(NotFound):
+            record = self._node.keys.get(named) if named else None
         origin = self._ring.refresh().for_access_keys.get(record.secret_number) if record else None
         if not record or not origin or not _is_same(secret.lower(), self._node.keys.key_file(record).key.secret.hex()):
             message = "the key ID or the secret is wrong, or the key or the cluster secret was rotated"

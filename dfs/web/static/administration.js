@@ -2,6 +2,7 @@
 
 import { confirmDialog, formDialog } from "./dialogs.js";
 import { h, redraw } from "./dom.js";
+import { trimmedPath } from "./fields.js";
 import { button, empty, link, table, wrapped } from "./widgets.js";
 
 const here = (query) => link(location.hash.slice(2).split("?")[0], query);
@@ -9,16 +10,25 @@ const here = (query) => link(location.hash.slice(2).split("?")[0], query);
 export const directoryLink = (path) => h("a", { href: link("files", { path }) }, wrapped(path));
 
 /** Describe the field of a form that takes a directory. */
-export const directoryField = (value, hint) => ({ name: "path", label: "Directory", value, hint, required: true, placeholder: "/data" });
+export const directoryField = (value, hint) =>
+  ({ name: "path", label: "Directory", value, hint, base: "/", required: true, placeholder: "/data" });
+
+/** Return the values that differ from those that `fields` showed. The server removes an empty one, and keeps the rest. */
+export function editedValues(values, fields) {
+  const edited = fields.filter(({ name, value }) => values[name] !== String(value ?? ""));
+  return Object.fromEntries(edited.map(({ name }) => [name, values[name]]));
+}
 
 /** Render a button of a table row. Its accessible name includes the row's subject. */
 export const rowButton = (label, subject, onclick, attributes = {}) => button(label, onclick, { "aria-label": `${label} ${subject}`, ...attributes });
 
 /** Render a heading, a filter that sets the query parameter `key`, and buttons. */
 export function toolbar({ query }, title, key, label, ...buttons) {
-  const onsubmit = (event) => {
+  const onsubmit = async (event) => {
     event.preventDefault();
-    const text = event.target.elements.text.value;
+    const typed = event.target.elements.text.value;
+    // If the path cannot be looked up, neither can the list, which then shows the error.
+    const text = key === "path" ? await trimmedPath(typed, "/").catch(() => typed) : typed.trim();
     const kept = Object.entries(query).filter(([name]) => name !== key && !name.endsWith("page"));
     location.hash = here(text ? [...kept, [key, text]] : kept);
   };
@@ -36,7 +46,12 @@ export function listing({ query, errors }, page, { id, title, columns, row, none
     (index > 0 || page?.has_more) && h("nav.pager", { "aria-label": "Pages" }, step("Previous", index - 1, index > 0), step("Next", index + 1, page?.has_more))));
 }
 
-/** Wait for a dialog. If it made a change, report `done(result)` above the view. Return the result. */
+/**
+ * Wait for a dialog. If it sent a change, report `done(reply)` above the view, and return the reply.
+ *
+ * Each reply is the changed object as the cluster now has it. `done` describes that object and never the form's
+ * values, because a change can be partial, have no effect, or meet that of another operator.
+ */
 async function reported(state, dialog, done) {
   const result = await dialog;
   if (result) state.notice = h("p.notice.good", { role: "status" }, done(result));

@@ -14,6 +14,7 @@ const ACCESS = {
   upload: "Everyone can upload and delete files",
   public: "Everyone can read, list, upload and delete files",
 };
+const DAYS_RANGE = [1, 2 ** 31 - 1]; // as in S3
 const USER_PREFIX = "x-amz-meta-";
 const partly = (extent, text) => (extent === "some" ? `partly ${text}` : text);
 const filesOf = (extent) => (extent === "some" ? "some files" : "the files");
@@ -59,11 +60,35 @@ export async function detailsDialog(path) {
   });
 }
 
-/** The operator has no key, and so chooses the one that a setting acts as. */
-const keyField = ({ keys }, setting) => keys && {
-  name: "key", label: "Acts as the access key", value: setting.key, options: keys.map((key) => [key.id, name(key.name)]),
-  hint: keys.length ? "The setting ends when this key is revoked or expires." : "First create a key with the rights read, list and write on this bucket.",
-};
+const expiryText = (key) => (key.expires_ms ? `expires at ${time(key.expires_ms)}` : "never expires");
+
+/** The operator has no key, and so chooses the one that a setting acts as. By default, it is the one that lasts longest. */
+function keyField({ keys }, setting) {
+  if (!keys) return null;
+  const endOf = (key) => key.expires_ms ?? Number.MAX_SAFE_INTEGER;
+  const longestFirst = keys.toSorted((first, second) => endOf(second) - endOf(first));
+  return {
+    name: "key",
+    label: "Acts as the access key",
+    value: setting.key?.id,
+    options: longestFirst.map((key) => [key.id, `${name(key.name)} (${expiryText(key)})`]),
+    hint: keys.length ? "The setting ends when this key is revoked or expires."
+      : "First create a key with the rights read, list and write on this bucket.",
+  };
+}
+
+/** Render why a setting has no effect, or else how long it lasts. */
+function lifetime({ problem, is_renamed, key }) {
+  if (problem) return h("p.notice.warn", prose(`this has no effect: ${problem}.`));
+  if (is_renamed) {
+    return h("p.notice.warn", "This public access has no effect, because the policy names the bucket as it was before it "
+      + "was renamed. Edit and save the access to apply it again.");
+  }
+  if (!key) return null;
+  const text = `Acts as the access key ${name(key.name)}, which ${expiryText(key)}.`;
+  return key.expires_ms ? h("p.notice.warn", `${text} This setting ends then too.`) : h("p.note", text);
+}
+
 const save = ({ path, version }, setting) => (values) => post(`bucket/${setting}`, { path }, { ...values, version });
 const replaces = (what) => h("p.notice.warn", `Saving replaces ${what}, which this form cannot express.`);
 
@@ -79,7 +104,7 @@ function editAccess(bucket) {
     fields: [
       { name: "access", label: "Access", value: access, options: Object.entries(ACCESS), onchange: ({ target }) => show(target.value) },
       warning,
-      { name: "prefix", label: "Only for names that begin with", value: prefix, placeholder: "the whole bucket", hint: "For a directory, end with a slash: images/" },
+      { name: "prefix", label: "Only for names that begin with", value: prefix, base: bucket.path, placeholder: "the whole bucket", hint: "For a directory, end with a slash: images/" },
       keyField(bucket, bucket.policy),
     ],
     action: "Save",
@@ -99,8 +124,8 @@ const addRule = (bucket) => formDialog({
   title: `Expire files in ${name(leafOf(bucket.path))}`,
   message: ["The rule also applies to existing files, so older ones are deleted within minutes.", bucket.lifecycle.problem && " The other rules take effect again too."],
   fields: [
-    { name: "days", label: "Days after the last change", required: true, inputmode: "numeric" },
-    { name: "prefix", label: "Only for names that begin with", placeholder: "the whole bucket", hint: "For a directory, end with a slash: logs/" },
+    { name: "days", label: "Days after the last change", required: true, range: DAYS_RANGE },
+    { name: "prefix", label: "Only for names that begin with", base: bucket.path, placeholder: "the whole bucket", hint: "For a directory, end with a slash: logs/" },
     keyField(bucket, bucket.lifecycle),
   ],
   action: "Add rule",
@@ -131,16 +156,15 @@ export async function settingsDialog(path) {
     redraw(true); // a request that failed may still have had an effect
     if (location.hash === here) settingsDialog(path);
   }, { "aria-label": label });
-  const problem = (setting) => setting.problem && h("p.notice.warn", prose(`this has no effect: ${setting.problem}.`));
   const dialog = contentDialog({
     title,
     content: [
-      section("Access", action("Edit", "Edit access", editAccess), problem(policy),
+      section("Access", action("Edit", "Edit access", editAccess), lifetime(policy),
         policy.access === "custom" ? [h("p", "A custom policy:"), h("pre", { tabindex: 0 }, policy.document)]
           : h("p", ACCESS[policy.access], policy.prefix && ` whose name begins with ${name(policy.prefix)}`, ".")),
       section("CORS", action("Edit", "Edit CORS", editCors),
         h("p", cors.origins.length ? `${cors.is_custom ? "Custom rules for" : "All requests from"} ${cors.origins.join(", ")}.` : "No rules; the gateway's default applies.")),
-      section("Expiry", action("Add rule", "Add an expiry rule", addRule), problem(lifecycle),
+      section("Expiry", action("Add rule", "Add an expiry rule", addRule), lifetime(lifecycle),
         lifecycle.rules.length ? h("ul", lifecycle.rules.map((rule) => h("li", h("span", ruleText(rule)), action("Remove", `Remove the rule ${name(rule.id)}`, () => removeRule(bucket, rule)))))
           : h("p", "Files do not expire.")),
     ],

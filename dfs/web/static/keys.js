@@ -4,6 +4,7 @@ import { change, destroy, directoryField, directoryLink, listing, rowButton, too
 import { get, post } from "./api.js";
 import { contentDialog } from "./dialogs.js";
 import { h } from "./dom.js";
+import { parseTime } from "./fields.js";
 import { count, name, time } from "./format.js";
 import { isBelow } from "./paths.js";
 import { rightsAt } from "./rights.js";
@@ -17,6 +18,36 @@ const RIGHTS = [
   ["write", "Write: change, rename and delete"],
   ["govern", "Govern: override governance locks and legal holds"],
 ];
+const DURATION = /^[\d.]+\s*[a-z]+$/;
+
+/** Describe the field for the expiry of a key. */
+const expiryField = (attributes) => ({
+  name: "expires",
+  label: "Expires",
+  hint: "A duration such as 12h or 90d, a time in this browser's time zone such as 2030-01-31 12:00, or “never”.",
+  ...attributes,
+});
+
+/** Return an expiry for the server, which would read a time without an offset in its own zone. */
+function expiryValue(text = "") {
+  if (!/^\d/.test(text) || DURATION.test(text)) return text;
+  const timeMs = parseTime(text);
+  if (timeMs <= Date.now()) throw new Error(`the time “${text}” is in the past`);
+  return new Date(timeMs).toISOString();
+}
+
+function keyText(key) {
+  const subject = `The access key ${name(key.name)}`;
+  if (key.status !== "active") return `${subject} is ${key.status}.`;
+  return `${subject} is active, and ${key.expires_ms ? `expires at ${time(key.expires_ms)}` : "never expires"}.`;
+}
+
+function grantsText(key) {
+  const shown = key.grants.slice(0, GRANTS_SHOWN_MAX);
+  const texts = shown.map((grant) => `${grant.rights.join(", ")} on ${name(grant.path)}`);
+  if (shown.length < key.grants.length) texts.push(`and ${count(key.grants.length - shown.length, "more grant")}`);
+  return `${keyText(key)} It has ${texts.join("; ")}.`;
+}
 
 const rightsField = (rights = ["read", "list"]) => h("fieldset.field", h("legend", "Rights"), RIGHTS.map(([value, label]) =>
   h("label.choice", h("input", { type: "checkbox", name: "rights", value, checked: rights.includes(value) }), label)));
@@ -43,19 +74,32 @@ const create = (state) => change(state, {
     { name: "name", label: "Name", required: true, autofocus: true, placeholder: "backup" },
     directoryField("", "Where the key's user starts; created if missing. You can grant more directories afterwards."),
     rightsField(),
-    { name: "expires", label: "Expires", placeholder: "never", hint: "A duration such as 12h or 90d, or a time such as 2030-01-31T12:00Z." },
+    expiryField({ placeholder: "never" }),
   ],
   action: "Create",
-  run: ({ path, ...values }, data) => post("keys/create", { path }, { ...values, rights: data.getAll("rights") }),
-  done: (key) => `Created the access key ${name(key.name)}.`,
+  run(values, data) {
+    const body = { name: values.name, rights: data.getAll("rights"), expires: expiryValue(values.expires) };
+    return post("keys/create", { path: values.path }, body);
+  },
+  done: grantsText,
 }).then(showSecret);
 
-const rotate = (state, key) => destroy(state, {
+/** Only a key that expires has this field, and one that has expired needs a new expiry. */
+function newExpiryField({ expires_ms }) {
+  if (!expires_ms) return null;
+  const hasExpired = expires_ms <= Date.now();
+  const placeholder = hasExpired ? `expired at ${time(expires_ms)}` : `unchanged: ${time(expires_ms)}`;
+  return expiryField({ required: hasExpired, placeholder });
+}
+
+const rotate = (state, key) => change(state, {
   title: `Rotate ${name(key.name)}?`,
   message: "The key gets a new secret. Its key file, S3 secrets, sessions and share links stop working at once. If you chose its S3 secret, restart the gateways with a new one.",
+  fields: [newExpiryField(key)],
   action: "Rotate",
-  run: () => post("keys/rotate", { name: key.name }),
-  done: () => `Rotated the access key ${name(key.name)}.`,
+  isDanger: true,
+  run: ({ expires }) => post("keys/rotate", { id: key.id, expires: expiryValue(expires) }),
+  done: keyText,
 }).then(showSecret);
 
 /** Render the bucket settings that act as a key. If they cannot be listed, say so rather than prevent a revocation. */
@@ -69,7 +113,7 @@ const revoke = async (state, key) => destroy(state, {
   message: [h("p", "Every client, S3 credential, session and share link of this key stops working, including credentials that were chosen for a gateway. This cannot be undone. Its files are kept."), await settingsOf(key)],
   action: "Revoke",
   run: () => post("keys/revoke", { name: key.name, id: key.id }),
-  done: () => `Revoked the access key ${name(key.name)}.`,
+  done: keyText,
 });
 
 /** Add a grant, or change the rights of `grant`. Its path is not in a field, which would drop line breaks. */
@@ -79,7 +123,7 @@ const setGrant = (state, key, grant) => change(state, {
   fields: [!grant && directoryField("", "Created if missing. If the key has a grant for this directory, its rights are replaced."), rightsField(grant?.rights)],
   action: grant ? "Save" : "Grant",
   run: ({ path = grant.path }, data) => post("keys/grants/set", { id: key.id, path }, { rights: data.getAll("rights") }),
-  done: () => `Changed the grants of ${name(key.name)}.`,
+  done: grantsText,
 });
 
 async function removeGrant(state, key, grant) {
@@ -91,15 +135,23 @@ async function removeGrant(state, key, grant) {
       await settingsOf(key, ({ path }) => isBelow(path, grant.path) && !rightsAt(others, path).length)],
     action: "Remove",
     run: () => post("keys/grants/remove", { id: key.id, path: grant.path }),
-    done: () => `Removed the grant of ${name(key.name)} on ${name(grant.path)}.`,
+    done: grantsText,
   });
+}
+
+const isMissing = ({ data }, key, grant) => key.status !== "revoked" && data.missing_paths.includes(grant.path);
+
+function statusOf(state, key) {
+  const hasEffect = key.grants.some((grant) => !isMissing(state, key, grant));
+  return key.status === "active" && !hasEffect ? "no effect" : key.status;
 }
 
 /** The ID keeps a focused button from being reused for another grant. */
 function grantItem(state, key, grant) {
   const subject = `the grant of ${name(key.name)} on ${name(grant.path)}`;
   return h("li", { id: `grant ${key.id} ${grant.path}` },
-    h("div", directoryLink(grant.path), h("p.note", grant.rights.join(", "), grant.groups.length > 0 && ` · GID ${grant.groups.join(", ")}`)),
+    h("div", directoryLink(grant.path), h("p.note", grant.rights.join(", "), grant.groups.length > 0 && ` · GID ${grant.groups.join(", ")}`),
+      isMissing(state, key, grant) && h("p.note.failure", "No effect: this directory was renamed or deleted.")),
     key.status !== "revoked" && [key.grants.length > 1 && rowButton("Remove", subject, () => removeGrant(state, key, grant), { class: "danger" }),
       rowButton("Edit", subject, () => setGrant(state, key, grant))]);
 }
@@ -111,8 +163,8 @@ function grantList(state, key) {
 }
 
 const row = (state) => (key) => [
-  [h("strong", name(key.name)), key.status !== "active" && h("p.note.narrow", key.status)],
-  badge(key.status, { active: "good", revoked: "" }[key.status] ?? "warn"),
+  [h("strong", name(key.name)), statusOf(state, key) !== "active" && h("p.note.narrow", statusOf(state, key))],
+  badge(statusOf(state, key), { active: "good", revoked: "" }[statusOf(state, key)] ?? "warn"),
   grantList(state, key),
   h("span.muted", key.expires_ms ? time(key.expires_ms) : "Never"),
   key.status !== "revoked" && h("div.buttons", rowButton("Add grant", `to ${name(key.name)}`, () => setGrant(state, key)),

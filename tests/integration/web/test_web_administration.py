@@ -106,7 +106,7 @@ def test_schedule_is_created_changed_and_removed(client, page, home, odd):
     page.open(f"snapshots?path={home}")
     page.press("Create schedule")
     page.submit("Save", Directory=odd, Hourly="100000")
-    page.shows("dialog .notice", "1000")
+    page.shows("dialog .notice", "1,000")
     page.submit("Save", Hourly="24", Weekly="4")
     page.shows("#schedules", "of 24")
     assert keeps() == {"hourly": 24, "weekly": 4}
@@ -257,8 +257,8 @@ def test_views_fit_a_phone(client, page, home):
         ("keys/create", []),
         ("schedules/set", {"hourly": " "}),
         ("schedules/set", {"hourly": "-1"}),
-        ("quotas/set", {"clears_empty": True}),
-        ("quotas/set", {"names": "0", "clears_empty": True}),
+        ("quotas/set", {"names": "0", "stored_size": ""}),
+        ("quotas/set", {"names": "", "stored_size": "1.5"}),
         ("quotas/set", {"names": "9" * 30}),
         ("quotas/set", {"names": "1", "stored_size": "9" * 19 + "T"}),
     ],
@@ -271,7 +271,7 @@ def test_invalid_input_is_refused_and_changes_nothing(client, operator, home, ro
 
 def test_new_quota_keeps_the_limit_that_it_does_not_name(client, operator, home):
     client.quotas.set(home, names=5)
-    quota = operator.send("POST", "/api/quotas/set", '{"stored_size": "1K", "names": ""}', path=home).json
+    quota = operator.send("POST", "/api/quotas/set", '{"stored_size": "1K"}', path=home).json
     assert (quota["names"], quota["stored_size"]) == (5, 1024)
 
 

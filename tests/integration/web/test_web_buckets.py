@@ -65,7 +65,7 @@ def test_operator_publishes_a_prefix_and_revoking_its_key_says_what_stops(gatewa
     page.press(f"Revoke {bucket}")
     page.shows("dialog .summary", f"/{bucket}public access")
     page.press("Revoke")
-    page.shows(".notice.good", "Revoked")
+    page.shows(".notice.good", "is revoked")
     page.open(f"files?path=/{bucket}")
     shows_marks(page, {"pub": []})
     page.press("Bucket settings")
@@ -88,7 +88,7 @@ def test_owner_edits_cors_and_expiry_and_keeps_the_other_rules(s3, page_with_key
     page.submit("Save", Allowed_origins="https://app.example.com")
     page.press("Add an expiry rule")
     page.submit("Add rule", Days_after_the_last_change="0")
-    page.shows("dialog .notice", "at least 1")
+    page.shows("dialog .notice", "“Days after the last change” must be a whole number from 1")
     page.submit("Add rule", Days_after_the_last_change="7", Only_for_names_that_begin_with="pub/")
     page.shows("dialog .setting li", "Files whose name begins with pub/ expire after 7 days")
     assert s3.get_bucket_cors(Bucket=bucket)["CORSRules"][0]["AllowedOrigins"] == ["https://app.example.com"]
@@ -146,4 +146,4 @@ def test_a_policy_always_acts_as_the_key_that_saves_it(client, dashboard, operat
     user.log_in(key_file=client.keys.key_file(key).to_text())
     body = {"version": user.get("bucket", path=f"/{bucket}").json["version"], "access": "public", "removed_id": "x"}
     assert user.send("POST", "/api/bucket/access", json.dumps(body), path=f"/{bucket}").status == 200
-    assert operator.get("bucket", path=f"/{bucket}").json["policy"]["key"] == key.key_id.hex()
+    assert operator.get("bucket", path=f"/{bucket}").json["policy"]["key"]["id"] == key.key_id.hex()

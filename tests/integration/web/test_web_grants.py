@@ -202,7 +202,8 @@ def test_operator_adds_changes_and_removes_grants(client, page, home, ada):
     assert grants_of(client, ada) == changed
     page.press(remove)
     page.submit("Remove")
-    page.shows(".notice.good", f"Removed the grant of {ada.name} on {odd}")
+    page.lacks("dialog")
+    page.shows(".notice.good", f"The access key {ada.name} is active")
     assert grants_of(client, ada) | {odd: (3, ())} == changed != grants_of(client, ada)
 
 
