@@ -59,15 +59,21 @@ help: ## list the targets
 demo: $(VENV)/.run ## store real files in a temporary cluster, kill the leader, verify every byte (3 minutes)
 	@$(BIN)/python -m bench.demo
 
-programs: $(VENV)/.pip ## install MinIO, mc, s5cmd, Helm, actionlint, promtool and the AWS SDK for JavaScript for the tests, with micromamba, apt and npm
-	@if ! command -v micromamba >/dev/null; then echo 'micromamba is not installed: skipping MinIO, mc, s5cmd, Helm and actionlint'; else \
+programs: $(VENV)/.pip ## install MinIO, mc, s5cmd, Helm, actionlint, geckodriver, promtool, nginx and the AWS SDK for JavaScript for the tests, with micromamba, apt and npm
+	@if ! command -v micromamba >/dev/null; then echo 'micromamba is not installed: skipping MinIO, mc, s5cmd, Helm, actionlint and geckodriver'; else \
 		micromamba create --quiet --yes --prefix $(abspath $(VENV))/programs --override-channels --channel conda-forge \
-			minio-server=2025.01.20.14.49.07 minio-client=2025.08.13.08.35.41 s5cmd=2.3.0 kubernetes-helm=4.2.0 actionlint=1.7.12; fi
+			minio-server=2025.01.20.14.49.07 minio-client=2025.08.13.08.35.41 s5cmd=2.3.0 kubernetes-helm=4.2.0 actionlint=1.7.12 \
+			geckodriver=0.37.1; fi
 	@# Only unpacked, because Debian 12 has promtool in the package of the server, which would start it.
 	@command -v promtool >/dev/null || ( mkdir -p $(VENV)/programs && cd $(VENV)/programs && \
 		{ apt-get download -qq promtool || apt-get download -qq prometheus; } 2>/dev/null && \
 		dpkg-deb --fsys-tarfile prom*.deb | tar -x --strip-components=2 ./usr/bin/promtool && rm prom*.deb ) || \
 		echo 'apt-get cannot download promtool: skipping it'
+	@# Also only unpacked, because its package would start a server on port 80.
+	@command -v nginx >/dev/null || ( mkdir -p $(VENV)/programs/bin && cd $(VENV)/programs/bin && \
+		apt-get download -qq nginx 2>/dev/null && \
+		dpkg-deb --fsys-tarfile nginx_*.deb | tar -x --strip-components=3 ./usr/sbin/nginx && rm nginx_*.deb ) || \
+		echo 'apt-get cannot download nginx: skipping it'
 	@if ! command -v npm >/dev/null; then echo 'npm is not installed: skipping the AWS SDK for JavaScript'; else \
 		cp tests/support/s3_clients/package*.json $(VENV) && npm ci --engine-strict --loglevel=error --no-audit --no-fund --ignore-scripts --prefix $(VENV); fi
 

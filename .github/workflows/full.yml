@@ -21,5 +21,5 @@ jobs:
         with: {persist-credentials: false, fetch-depth: 0} # the compatibility tests extract earlier releases
       - uses: mamba-org/setup-micromamba@v3
         with: {init-shell: none}
-      - run: .ci/prepare-container
+      - run: .ci/prepare-container firefox-esr ffmpeg fonts-ipafont-gothic
       - run: make programs test-full

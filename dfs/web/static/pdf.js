@@ -15,5 +15,5 @@ export async function pdfFrame(path, title, signal) {
   signal.throwIfAborted();
   const url = URL.createObjectURL(new Blob([content], { type: "application/pdf" }));
   signal.addEventListener("abort", () => URL.revokeObjectURL(url));
-  return h("iframe", { src: url, title });
+  return h("iframe", { src: `${url}#navpanes=0`, title }); // without thumbnails, which take a third of the dialog
 }
