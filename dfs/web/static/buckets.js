@@ -5,6 +5,7 @@ import { confirmDialog, contentDialog, formDialog } from "./dialogs.js";
 import { h, redraw } from "./dom.js";
 import { count, name, size, time } from "./format.js";
 import { leafOf } from "./paths.js";
+import { loadVersioning, versioningSection } from "./versioning.js";
 import { badge, button, facts, prose } from "./widgets.js";
 
 const ACCESS = {
@@ -148,6 +149,8 @@ export async function settingsDialog(path) {
   const title = `Bucket ${name(leafOf(path))}`;
   const bucket = await get("bucket", { path }).catch(failure(title));
   if (!bucket) return;
+  const directory = await loadVersioning(bucket.path).catch(failure(title));
+  if (!directory) return;
   const { policy, cors, lifecycle } = bucket;
   const action = (text, label, edit) => button(text, async () => {
     const here = location.hash;
@@ -167,6 +170,7 @@ export async function settingsDialog(path) {
       section("Expiry", action("Add rule", "Add an expiry rule", addRule), lifetime(lifecycle),
         lifecycle.rules.length ? h("ul", lifecycle.rules.map((rule) => h("li", h("span", ruleText(rule)), action("Remove", `Remove the rule ${name(rule.id)}`, () => removeRule(bucket, rule)))))
           : h("p", "Files do not expire.")),
+      versioningSection(directory, action),
     ],
   });
 }
