@@ -35,6 +35,8 @@ from dfs.client.read.chunks import ReadCounts
 from dfs.client.read.download import FileChecksum
 from dfs.client.read.open_file import DfsFile
 from dfs.client.repacking import RepackReport, run_compaction
+from dfs.client.resume.progress import FileProgress
+from dfs.client.resume.upload import upload_file
 from dfs.client.rpc.cluster_search import find_access
 from dfs.client.rpc.connections import READ_RULES, ClusterAccess, ReadRules, read_rules
 from dfs.client.rpc.paging import paged
@@ -51,6 +53,7 @@ from dfs.paths import AnyPath
 from dfs.rules.checksum import Buffer
 
 WritingMode = Literal["wb", "xb", "ab"]
+Resume = bool | Literal["auto"]
 
 TIMEOUT_S = 30.0  # default for every call
 FOLLOW_PAUSE_S = 0.2  # polling interval of `follow` while the file has no open tail
@@ -176,6 +179,8 @@ class DfsClient(NamespaceCalls):
         version: int = 0,
         progress: Callable[[int], None] | None = None,
         sparse: bool = True,
+        resume: Resume = False,
+        resumed: Callable[[int], None] | None = None,
     ) -> FileStatus:
         """Store a local file, bytes or a binary stream as `path`, atomically: readers never see a partial file.
 
@@ -190,16 +195,36 @@ class DfsClient(NamespaceCalls):
         but does not stay readable for a class of users that cannot read the source.
 
         If `path` has other hard links, they keep the old content; with `version`, the file is updated under all names.
+
+        By default, an interrupted call leaves nothing behind. With `resume`, which needs a local file, it saves its
+        progress beside `path` in up to 50 steps, and the next such call sends only what is missing. `resume="auto"`
+        saves only after eight seconds, as `dfs put` does, and so costs a fast upload nothing. `resumed`, if given, is
+        called instead of `progress` for the bytes that were saved before.
         """
         check_replication(replication or 0)
         overwrite = overwrite or version > 0
         path, replication = paths.normalise(path), replication or self._replication
-        is_looked_up = was_looked_up(self, path, overwrite=overwrite)
+        is_looked_up = self._was_looked_up(path, overwrite=overwrite)
         new = self._core.new_attributes(as_copy(attributes, mode_of_source(source), may_replace=overwrite))
         commit = m.CommitFile(NO_CALL, path, (), (), replication, overwrite, parents, mtime_ms, new, version)
-        return self._upload.store(
-            opened(source), commit, replication, progress, is_looked_up=is_looked_up, sparse=sparse
+        source, status = opened(source), None
+        if resume:
+            if not isinstance(source, Path):
+                raise InvalidArgument("only a local file can be resumed; give its name, or omit `resume`")
+            counts = FileProgress(progress, resumed or progress)
+            status = upload_file(
+                self, source, commit, counts, only_if_slow=resume == "auto", is_looked_up=is_looked_up, sparse=sparse
+            )
+        return status or self._upload.store(
+            source, commit, replication, progress, is_looked_up=is_looked_up, sparse=sparse
         )
+
+    def _was_looked_up(self, path: str, *, overwrite: bool) -> bool:
+        """Return, once, whether the last `stat` has just found a path free for a put."""
+        seen, kind, at_s = self._last_stat
+        self._last_stat = "", None, 0.0
+        is_fresh = seen == path and not self._stale_ms and time.monotonic() - at_s < STAT_REUSE_S
+        return is_fresh and (kind is None or (overwrite and kind is Kind.FILE))
 
     def append(
         self, source: Source, path: AnyPath, *, create: bool = True, progress: Callable[[int], None] | None = None
@@ -621,13 +646,6 @@ class DfsClient(NamespaceCalls):
     def inspection(self) -> Inspection:
         """The health checks of files, replicas and nodes, as used by `dfs fsck` and `dfs doctor`."""
         return Inspection(self._masters, self._calls, self._timeout_s, self._core.pool)
-
-
-def was_looked_up(client: DfsClient, path: str, *, overwrite: bool) -> bool:
-    """Return, once, whether the last `stat` has just found a path free for a put. It is not part of the public API."""
-    (seen, kind, at_s), client._last_stat = client._last_stat, ("", None, 0.0)
-    is_fresh = seen == path and not client._stale_ms and time.monotonic() - at_s < STAT_REUSE_S
-    return is_fresh and (kind is None or (overwrite and kind is Kind.FILE))
 
 
 def many_reader(client: DfsClient, read_alone: Callable[[str], bytes]) -> ManyReader:

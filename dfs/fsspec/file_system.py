@@ -55,6 +55,7 @@ from dfs.fsspec.planning import Pairs, parent_pairs, plan_copy, plan_get, plan_p
 from dfs.fsspec.urls import SCHEME, has_directory_suffix, to_path, warn_about_unknown_options
 from dfs.net.messages import PACKED_FILES_MAX
 from dfs.rules.inheritance import is_private
+from dfs.rules.partial_names import is_in_saved_upload, is_saved_upload
 from dfs.system import presence
 
 PARALLEL_FILES: Final = 8  # files that `cat_ranges` reads concurrently
@@ -197,7 +198,8 @@ class DfsFileSystem(AbstractFileSystem):
     def ls(self, path: str, detail: bool = True, **_: Any) -> list[Any]:
         path = self._strip_protocol(path)
         try:
-            entries = {paths.join(path, entry.path): entry for entry in self.client.list(path)}
+            listed = (entry for entry in self.client.list(path) if not is_saved_upload(entry.path))
+            entries = {paths.join(path, entry.path): entry for entry in listed}
         except NotADirectory:
             info = self.info(path)
             return [info if detail else path]
@@ -241,6 +243,8 @@ class DfsFileSystem(AbstractFileSystem):
         directories: dict[str, Any] = {}
         files: dict[str, Any] = {}
         for name, entry in listing.items():
+            if is_saved_upload(name):
+                continue
             (files if entry.kind is Kind.FILE else directories)[name] = self._describe_entry(
                 entry, paths.join(path, name)
             )
@@ -261,7 +265,8 @@ class DfsFileSystem(AbstractFileSystem):
         path = self._strip_protocol(path)
         found: dict[str, FileStatus] = {}
         with contextlib.suppress(*UNRESOLVED):
-            found.update(item for item in self.client.walk(path) if withdirs or item[1].kind is Kind.FILE)
+            entries = (item for item in self.client.walk(path) if not is_in_saved_upload(item[0]))
+            found.update(item for item in entries if withdirs or item[1].kind is Kind.FILE)
         root = {}
         if withdirs or path in found:
             with contextlib.suppress(*UNRESOLVED):
@@ -673,7 +678,8 @@ class DfsFileSystem(AbstractFileSystem):
                 file.raw.prepare(attributes=as_copy(None, mode_of_source(source), may_replace=not is_new))
                 copy_all(source, lambda piece: callback.relative_update(file.write(piece)))
             return
-        self.client.put(source, target, overwrite=not is_new, parents=parents, progress=callback.relative_update)
+        progress = callback.relative_update
+        self.client.put(source, target, overwrite=not is_new, parents=parents, progress=progress, resume="auto")
 
     def put(
         self,

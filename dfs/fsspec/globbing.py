@@ -10,6 +10,7 @@ from dfs import paths
 from dfs.client import DfsClient, FileStatus, Kind
 from dfs.client.calls.grants import is_outside_grants
 from dfs.client.listings import Listings
+from dfs.rules.partial_names import is_saved_upload
 
 type Found = dict[str, FileStatus]  # by path
 
@@ -69,7 +70,8 @@ class Search:
             return {}
         if is_new := path not in self._seen:
             try:
-                self._seen[path] = dict(self._listings.take(path))
+                entries = self._listings.take(path)
+                self._seen[path] = {name: entry for name, entry in entries if not is_saved_upload(name)}
             except OSError as error:
                 self._seen[path] = {}
                 self._on_error(error)

@@ -12,6 +12,7 @@ from typing import Final
 from dfs import paths
 from dfs.client.calls.attributes import set_local
 from dfs.client.local_files import make_local_directory
+from dfs.client.resume.download import download_file
 from dfs.client.unpacking import UnpackEvents, UnpackItem, is_packable
 from dfs.errors import DfsError, InvalidArgument, InvalidName, NotADirectory, NotFound
 from dfs.net.messages import LocateManyReply
@@ -27,7 +28,6 @@ from dfs.sync.local_tree import WritableDirectories, set_local_attributes
 from dfs.sync.omissions import versions_note
 from dfs.sync.plan import Action, Entry, PlanOptions, Step, Type, child_path, compared_ms, plan_tree
 from dfs.sync.remote_tree import DirectoryModes, leads_to_directory
-from dfs.sync.resume.download import download_file
 from dfs.sync.source_cluster import SourceCluster
 from dfs.sync.transfer import Transfer
 from dfs.sync.xattrs import set_local_xattrs
@@ -208,7 +208,9 @@ class Download(Direction):
 
     def send(self, path: str, size: int) -> int:
         source, target = self.remote_path(path), self.local_path(path)
-        return download_file(self.transfer, source, size, target, overwrite=True, preserve=True).size
+        return download_file(
+            self.client, source, size, target, self.transfer.file_progress(), overwrite=True, preserve=True
+        ).size
 
     def rename(self, step: Step) -> None:
         self.prepare_parent(step.path)

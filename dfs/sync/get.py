@@ -11,12 +11,12 @@ from dfs import paths
 from dfs.client.batch_reads import located_pages
 from dfs.client.calls.attributes import set_local
 from dfs.client.local_files import drop_special_link, is_special, open_special
+from dfs.client.resume.download import download_file
 from dfs.client.unpacking import UnpackEvents, UnpackItem, is_packable
 from dfs.errors import AlreadyExists, DfsError, LocalError, NameCollision, TargetExists
 from dfs.net.messages import LocateManyReply
 from dfs.sync.patterns import Rules
 from dfs.sync.remote_tree import leads_to_directory
-from dfs.sync.resume.download import download_file
 from dfs.sync.transfer import Transfer
 from dfs.sync.walk import remote_pages
 from dfs.system import presence
@@ -136,7 +136,15 @@ class Downloader:
 
     def _fetch(self, size: int, path: str, local: Path) -> None:
         try:
-            status = download_file(self.transfer, path, size, local, overwrite=self.force, preserve=self.preserve)
+            status = download_file(
+                self.transfer.client,
+                path,
+                size,
+                local,
+                self.transfer.file_progress(),
+                overwrite=self.force,
+                preserve=self.preserve,
+            )
         except AlreadyExists as error:
             if self.force:
                 raise

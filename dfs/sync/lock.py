@@ -4,10 +4,9 @@ import contextlib
 import hashlib
 import os
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Final
 
-from dfs.system.descriptors import NO_FOLLOW, lock_file, open_file
+from dfs.system.descriptors import NO_FOLLOW, has_name, lock_file, open_file
 from dfs.system.directories import SHARED_TEMPORARY_DIRECTORY
 from dfs.system.users import user_id
 
@@ -37,10 +36,3 @@ def sync_lock(key: str) -> Iterator[None]:
             return
         finally:
             os.close(fd)
-
-
-def has_name(fd: int, path: Path) -> bool:
-    """Return whether `path` still refers to the open file. Wine reports another device for it after a rename."""
-    with contextlib.suppress(FileNotFoundError):
-        return os.fstat(fd).st_ino == path.stat().st_ino
-    return False

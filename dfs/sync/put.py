@@ -29,7 +29,6 @@ from dfs.rules.inheritance import is_private
 from dfs.rules.small_data import PACKED_FILE_SIZE_MAX
 from dfs.sync.patterns import Rules
 from dfs.sync.plan import EPOCH_MS
-from dfs.sync.resume.upload import upload_file
 from dfs.sync.shared_directories import inherits_group, shared_attributes
 from dfs.sync.sources import has_true_size, opened_source, with_growing_hint
 from dfs.sync.transfer import FILE_ERRORS, Transfer
@@ -111,10 +110,8 @@ def put_stream(
     attributes: NewAttributes | None = None,
 ) -> None:
     """Upload an open stream, or a file whose target has been checked."""
-    is_file = isinstance(source, Path)
-    put = partial(upload_file, transfer) if is_file else partial(transfer.client.put, progress=transfer.advance)
     try:
-        status = put(
+        status = transfer.put(
             source,
             target,
             overwrite=options.force,

@@ -9,10 +9,10 @@ from typing import BinaryIO, Final
 from dfs.client import DfsClient
 from dfs.client.read.download import is_hole
 from dfs.client.read.open_file import DfsFile, extent_at, sealed_size_of
+from dfs.client.resume.progress import gaps
 from dfs.errors import Conflict
 from dfs.sync.local_tree import time_ms
 from dfs.sync.plan import Entry
-from dfs.sync.resume.progress import gaps
 from dfs.system.descriptors import holes
 
 PIECE_SIZE: Final = 16 * 1024 * 1024  # bytes of a sparse file that are compared at a time

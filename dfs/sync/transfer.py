@@ -6,11 +6,15 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from functools import cached_property, partial
-from typing import Final, Protocol
+from pathlib import Path
+from typing import Any, BinaryIO, Final, Protocol
 
 from dfs import paths
 from dfs.client import DfsClient
+from dfs.client.filesystem import Resume
+from dfs.client.resume.progress import FileProgress
 from dfs.errors import DfsError, LocalError
+from dfs.net.parts import FileStatus
 from dfs.sync.workers import Workers
 
 FILE_ERRORS: Final = (DfsError, LocalError, OSError)  # any other exception is a bug, and aborts the transfer
@@ -117,6 +121,14 @@ class Transfer:
         if self._workers is not None:
             self._workers.check()
         self.reporter.skip_ahead(size)
+
+    def file_progress(self) -> FileProgress:
+        return FileProgress(self.advance, self.skip_ahead)
+
+    def put(self, source: Path | BinaryIO, target: str, **options: Any) -> FileStatus:
+        """Call `DfsClient.put` with the transfer's progress. A local file continues an interrupted upload."""
+        resume: Resume = "auto" if isinstance(source, Path) else False
+        return self.client.put(source, target, progress=self.advance, resume=resume, resumed=self.skip_ahead, **options)
 
     def completed(self, name: str, size: int) -> None:
         self.tally.add(files=1, size=size)

@@ -27,7 +27,6 @@ from dfs.sync.attributes import Update
 from dfs.sync.direction import Direction
 from dfs.sync.local_tree import time_ms
 from dfs.sync.plan import EPOCH_MS, Action, Entry, Step, Type
-from dfs.sync.resume.upload import upload_file
 from dfs.sync.same_size import set_remote_time
 from dfs.sync.shared_directories import shared_attributes
 from dfs.sync.walk import make_root
@@ -131,8 +130,8 @@ class Upload(Direction):
         if any(name.startswith(CONTENT_XATTRS) for name, _ in new.xattrs):  # verified by an earlier read
             with io.FileIO(source) as file:
                 stream = cast(BinaryIO, UnchangedFile(file, status))
-                return self.client.put(stream, target, progress=self.transfer.advance, **options).size
-        return upload_file(self.transfer, source, target, **options).size
+                return self.transfer.put(stream, target, **options).size
+        return self.transfer.put(source, target, **options).size
 
     def link(self, step: Step) -> None:
         link = self.remote_path(step.path)

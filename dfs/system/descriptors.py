@@ -13,6 +13,7 @@ import sys
 from collections.abc import Iterator
 from typing import Final
 lazy import fcntl
+lazy from pathlib import Path
 
 # The size of one write. A file system with large folios allocates one folio per write if it can, and a larger folio is
 # less likely to reuse recently freed memory. With writes of 256 KiB or more, half of a new GiB came from memory that
@@ -145,3 +146,10 @@ def holes(fd: int, position: int, end: int) -> Iterator[range]:
                 return
             yield range(start, stop)
             position = stop
+
+
+def has_name(fd: int, path: Path) -> bool:
+    """Return whether `path` still refers to the open file. Wine reports another device for it after a rename."""
+    with contextlib.suppress(FileNotFoundError):
+        return os.fstat(fd).st_ino == os.stat(path).st_ino
+    return False

@@ -20,6 +20,7 @@ from dfs.client import FileChecksum
 from dfs.client.calls.attributes import kept_time_ns, kept_time_us
 from dfs.client.calls.undelete import undelete
 from dfs.client.calls.versions import Version
+from dfs.client.filesystem import Resume
 from dfs.client.rpc.connections import ClusterAccess
 from dfs.errors import (
     AlreadyExists,
@@ -346,6 +347,8 @@ class MemoryClient(MemoryPacking):
         attributes: NewAttributes | None = None,  # noqa: ARG002 - attributes are not stored
         progress: Callable[[int], None] | None = None,
         sparse: bool = True,  # noqa: ARG002 - holes are stored as zeros
+        resume: Resume = False,  # noqa: ARG002 - nothing interrupts an upload
+        resumed: Callable[[int], None] | None = None,  # noqa: ARG002
     ) -> FileStatus:
         path = paths.normalise(path)
         data = _read_all(source, progress)

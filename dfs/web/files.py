@@ -5,23 +5,21 @@ from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import BinaryIO, Final, cast
+from typing import Final
 
 from dfs import paths
 from dfs.client import DfsClient
-from dfs.client.namespace import core_of
+from dfs.client.resume.stream import StreamUpload, trashes_replaced
 from dfs.documents import Json, fields, file_json, trash_entry_json, versioning_json
-from dfs.errors import AccessDenied, AlreadyExists, NotFound
+from dfs.errors import AccessDenied, AlreadyExists
 from dfs.http.messages import Response
-from dfs.http.pieces import PIECE_SIZE
-from dfs.net.messages import VERSIONED_PAGE_MAX, CheckPut, Done
+from dfs.net.messages import VERSIONED_PAGE_MAX
 from dfs.net.parts import FileStatus, Kind
 from dfs.web.buckets import Buckets
 from dfs.web.calls import Call, Routes
 from dfs.web.downloads import send_file
 from dfs.web.errors import WebError, bad_request
 from dfs.web.filtering import first_matches, name_filter
-from dfs.web.sessions import Session
 from dfs.web.sorting import Order
 
 PAGE_SIZE: Final = 100  # entries of a directory or of the trash in one response
@@ -79,7 +77,7 @@ def make_directory(call: Call) -> Json:
 
 def delete(call: Call) -> Json:
     """Delete as `dfs rm` does. Without `recursive`, a directory that has taken a file's name is refused."""
-    reply = call.client.delete(call.path, recursive="recursive" in call.query)
+    reply = call.client.delete(call.path, recursive="recursive" in call.query, version=call.number("version"))
     has_other_links = reply.kind is Kind.FILE and not reply.file_count and not reply.trash_id
     return {**fields(reply, "trash_id expires_ms"), "has_other_links": has_other_links}
 
@@ -113,52 +111,39 @@ def refusing_to_replace(target: str) -> Iterator[None]:
         raise AlreadyExists(message) from None
 
 
+def prepare_upload(call: Call) -> Json:
+    """Return what is saved of the file of `size` bytes that the page names `source`. Refuse it if it cannot fit."""
+    saved = _stream_upload(call).prepare(call.query.get("source", ""), call.number("size"))
+    return {"saved": saved and saved._asdict()}
+
+
 def upload(call: Call) -> Json:
-    """Store the body as a new file, atomically. Only with `version` does it replace a file, and only that version."""
+    """Store the body as a new file, atomically. Only with `version` does it replace a file, and only that version.
+
+    With `saved`, which is an inode from `prepare_upload`, the body is the part at `offset` of a file of `size` bytes.
+    """
     if not call.request.has_length:
         raise WebError(411, "length_required", "an upload needs a Content-Length header")
-    body = cast("BinaryIO", _BodyStream(call.session, call.request.body))
-    size = int(call.request.headers.get("content-length", "0"))
-    if version := call.number("version"):
-        return file_json(_replace(call.client, call.path, version, body, size), call.path)
-    _check_put(call.client, call.path, size)
-    return file_json(call.client.put(body, call.path, parents=True), call.path)
+    if inode := call.number("saved"):
+        status = _stream_upload(call).add(_pieces(call), inode, call.number("offset"), call.number("size"))
+    else:
+        status = _stream_upload(call).store(_pieces(call), int(call.request.headers.get("content-length", "0")))
+    return {} if status is None else file_json(status, call.path)
 
 
-def _check_put(client: DfsClient, path: str, size: int, version: int = 0) -> None:
-    """Raise the error that the commit would raise now. The chunks of a refused upload take space until they expire."""
-    core = core_of(client)
-    core.ask(CheckPut(path, 0, size, core.replication, version=version), Done)
+def cancel_upload(call: Call) -> Json:
+    _stream_upload(call).cancel(call.query.get("source", ""))
+    return {}
 
 
-def _replace(client: DfsClient, path: str, version: int, body: BinaryIO, size: int) -> FileStatus:
-    """Replace a file as an object, because `put` with a version would also overwrite its other hard links."""
-    with suppress(NotFound):  # the commit reports the conflict
-        path = client.realpath(path)
-    _check_put(client, path, size, version)
-    writer = client.objects(paths.parent(path)).create(paths.basename(path), version=version)
-    try:
-        while piece := body.read(PIECE_SIZE):
-            writer.write(piece)
-        writer.close()
-        writer.commit()
-    finally:
-        writer.discard()
-    assert writer.status is not None, "the commit has succeeded"
-    return writer.status
+def _stream_upload(call: Call) -> StreamUpload:
+    return StreamUpload(call.client, call.path, call.number("version"))
 
 
-class _BodyStream:
-    """A request body as a stream. If the body is cut off or the session ends, `read` raises, so nothing is stored."""
-
-    def __init__(self, session: Session, pieces: Iterator[bytes]) -> None:
-        self._session, self._pieces, self._rest = session, pieces, memoryview(b"")
-
-    def read(self, size: int) -> bytes:
-        rest = self._rest or memoryview(next(self._pieces, b""))
-        self._session.check_secret()
-        self._rest = rest[size:]
-        return bytes(rest[:size])
+def _pieces(call: Call) -> Iterator[bytes]:
+    for piece in call.request.body:
+        call.session.check_secret()
+        yield piece
 
 
 def download(call: Call) -> Response:
@@ -172,6 +157,11 @@ def trash_page(call: Call) -> Json:
     newest = deque((entry for entry in older if search in entry.path.casefold()), maxlen=PAGE_SIZE + 1)
     entries = [trash_entry_json(entry) for entry in reversed(newest)]
     return {"entries": entries[:PAGE_SIZE], "has_more": len(entries) > PAGE_SIZE}
+
+
+def trash_settings(node: DfsClient, _call: Call) -> Json:
+    keep_s = node.inspection.report().rules.trash_keep_s
+    return {"keep_s": keep_s, "keeps_replaced": keep_s > 0 and trashes_replaced(node)}
 
 
 def restore(call: Call) -> Json:
@@ -190,7 +180,9 @@ def routes(node: DfsClient, buckets: Buckets) -> Routes:
         ("POST", "/api/move"): move,
         ("GET", "/api/file"): download,
         ("PUT", "/api/file"): upload,
+        ("POST", "/api/upload/prepare"): prepare_upload,
+        ("POST", "/api/upload/cancel"): cancel_upload,
         ("GET", "/api/trash"): trash_page,
-        ("GET", "/api/trash/settings"): lambda _: {"keep_s": node.inspection.report().rules.trash_keep_s},
+        ("GET", "/api/trash/settings"): partial(trash_settings, node),
         ("POST", "/api/restore"): restore,
     }

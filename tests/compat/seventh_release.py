@@ -25,6 +25,7 @@ from dfs import errors
 from dfs.admin.local.cluster import LocalCluster
 from dfs.admin.site_settings import document
 from dfs.client import ClusterAccess, DefaultRetention, DfsClient, LockMode, NewAttributes, VersioningState, VersionLock
+from dfs.client.resume import leftovers
 from dfs.client.write.upload import inline_chunk
 from dfs.csi.arguments import key_name
 from dfs.csi.volumes import Source, Volumes
@@ -37,7 +38,6 @@ from dfs.net import messages as m
 from dfs.net.parts import SIZE_TOTAL_MAX, CallId, NewExtent
 from dfs.net.stamps import stamp_of
 from dfs.rules.upload_names import UPLOADS
-from dfs.sync.resume import leftovers
 from dfs.sync.source_cluster import SourceCluster
 from dfs.system.file_handle import file_handle
 from dfs.testing.cluster import wait_until

@@ -4,8 +4,7 @@ from unittest import mock
 
 import pytest
 
-from dfs.sync.resume.download import download_file
-from dfs.sync.resume.upload import upload_file
+from dfs.client.resume.download import download_file
 from dfs.sync.transfer import Transfer
 
 
@@ -31,12 +30,13 @@ class CountedTransfer(Transfer):
 
     def upload(self, source, path, **options):
         with short_steps():
-            return upload_file(self, source, path, **{"overwrite": True, "parents": True, **options})
+            return self.put(source, path, **{"overwrite": True, "parents": True, **options})
 
     def download(self, path, target, **options):
         with short_steps():
             size = self.client.stat(path).size
-            return download_file(self, path, size, target, **{"overwrite": True, "preserve": False, **options})
+            options = {"overwrite": True, "preserve": False, **options}
+            return download_file(self.client, path, size, target, self.file_progress(), **options)
 
 
 def interrupt(client, direction, *arguments, after, **options):

@@ -9,7 +9,7 @@ from dfs.cli import output
 from dfs.cli.context import Cli
 from dfs.cli.exit_codes import is_fatal
 from dfs.cli.progress import Progress
-from dfs.sync.resume import leftovers
+from dfs.client.resume import leftovers
 from dfs.sync.transfer import Transfer
 
 STREAM: Final = "-"  # stdin as a source, stdout as a target

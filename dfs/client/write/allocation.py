@@ -10,6 +10,7 @@ space of a killed client. A client that abandons a large upload reports that, so
 """
 
 import contextlib
+import sys
 import threading
 import time
 from collections import deque
@@ -226,6 +227,7 @@ class Allocator:
         self._expected: int | None = None  # total chunks needed, if known
         self._asked = 0
         self._chunk_size = 0
+        self.chunk_size_max = sys.maxsize
         self._first: WriteTarget | None = None  # the first chunk, which identifies the upload to the masters
         self._is_kept = False  # keepalives are being sent
         self._is_long = False  # large enough to report to the masters if it is abandoned
@@ -233,12 +235,12 @@ class Allocator:
         self._failure: DfsError | None = None  # the last allocation error, shared with threads that waited
 
     def chunk_size(self) -> int:
-        """Return the cluster's chunk size."""
+        """Return the cluster's chunk size, or `chunk_size_max` if that is smaller."""
         deadline = Deadline.after(self._timeout_s)
         with self._lock:
             if not self._chunk_size:
                 self._chunk_size = self._reserve.chunk_size(self._replication, deadline)
-            return self._chunk_size
+            return min(self._chunk_size, self.chunk_size_max)
 
     @property
     def inline_size_max(self) -> int:

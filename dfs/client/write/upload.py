@@ -23,6 +23,7 @@ from dfs.client.plan import backoff_s, split_source
 from dfs.client.rpc.masters import Caller, Calls, Masters
 from dfs.client.write.allocation import Allocator, ChunkReserve
 from dfs.client.write.chunks import ChunkNotWritten, ChunkSource, ChunkWriter, sync_s
+from dfs.client.write.expiry import repeat_if_expired
 from dfs.client.write.pace import PacedPart, store_in_steps
 from dfs.client.write.sparse import FileData, extents_around, select_holes
 from dfs.net import messages as m
@@ -31,7 +32,6 @@ from dfs.rules.checksum import BLOCK_SIZE, crc32c
 from dfs.rules.formatting import shell_quote, size_text
 from dfs.rules.ids import ChunkHandle, ServerId, SessionId
 from dfs.runtime.clock import Deadline, random_fraction, running_s
-from dfs.runtime.log import get_logger
 from dfs.system import presence
 
 Commit = m.CommitFile | m.AppendExtents | m.WriteRange  # the mutations that add stored chunks to a file
@@ -41,11 +41,8 @@ CHUNK_TRIES_MIN = 6  # minimum number of chains tried before failing early
 RESTART_S = 10.0  # keep retrying for this long when all chunk servers refuse, as during a restart
 KEPT_AFTER_S = 10.0  # a small chunk that takes this long could outlast its allocation, so it gets keepalives too
 GRANT_CHECK_S = 2.0  # timeout of the optional check after a failed write
-GIVEN_UP = "given_up"  # detail of a Conflict: the upload expired before its commit
 INLINE = "inline"  # detail of a LimitExceeded: the masters accept no more inline chunks
 CHECK_FIRST_SIZE = 1024 * 1024  # bytes; a larger upload first checks the path and the quota
-
-log = get_logger(__name__)
 
 
 class Part(ChunkSource, Protocol):
@@ -139,22 +136,14 @@ class Upload(Caller):
         def check(size: int) -> None:
             self.check(commit, size, replication, is_looked_up=is_looked_up)
 
-        for is_last in (False, True):
-            try:
-                with self._allocator(replication) as allocator:
-                    chunks, holes = self._chunks(source, commit.path, allocator, check, meter, sparse=sparse)
-                    return self.finish(commit, chunks, holes)
-            except errors.Conflict as error:  # the client was suspended or partitioned for minutes
-                if (
-                    is_last
-                    or GIVEN_UP not in error.details
-                    or not isinstance(source, Path)
-                    or not presence.is_file(source)
-                ):
-                    raise
-                log.warning("put_given_up", path=commit.path, effect="the bytes are stored again")
-                meter.restart()
-        raise AssertionError("the last round returns or raises")
+        def store() -> FileStatus:
+            meter.restart()
+            with self._allocator(replication) as allocator:
+                chunks, holes = self._chunks(source, commit.path, allocator, check, meter, sparse=sparse)
+                return self.finish(commit, chunks, holes)
+
+        is_repeatable = isinstance(source, Path) and presence.is_file(source)
+        return repeat_if_expired(store, commit.path) if is_repeatable else store()
 
     @contextmanager
     def storing(
@@ -163,6 +152,7 @@ class Upload(Caller):
         commit: m.CommitFile,
         meter: Meter,
         stored: Callable[[StoredRange], None],
+        chunk_size_max: int,
         *,
         sparse: bool,
     ) -> Iterator[tuple[tuple[NewChunk, ...], list[range]]]:
@@ -171,6 +161,7 @@ class Upload(Caller):
         Instead of finishing, the caller may commit each chunk when it is passed to `stored`, from any thread.
         """
         with self._allocator(commit.replication) as allocator:
+            allocator.chunk_size_max = chunk_size_max
             yield self._chunks(file, commit.path, allocator, lambda _size: None, meter, sparse=sparse, stored=stored)
 
     def begin(self, commit: Commit, replication: int, size: int | None) -> Allocator:
@@ -213,12 +204,7 @@ class Upload(Caller):
             chunks = self.store_packs([data] if data else [], files, replication, cancellation)
             return self.commit(commit, chunks, m.CommitManyReply)
 
-        try:
-            reply = store()
-        except errors.Conflict as error:
-            if GIVEN_UP not in error.details:
-                raise
-            reply = store()
+        reply = repeat_if_expired(store, files[0].path)
         return {failure.index: m.ErrorReply(failure.code, failure.text).error() for failure in reply.failures}
 
     def finish_together(

@@ -93,6 +93,7 @@ class ComposeFile(Mutation, frozen=True, array_like=True):
     version: int = 0
     removed: str = ""
     lock: VersionLock | None = None  # as in CommitFile
+    trashes_replaced: bool = False  # as in CommitFile
 
 
 @message(0x07A3)

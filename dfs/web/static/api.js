@@ -2,8 +2,9 @@
 
 const token = () => localStorage.getItem("token") ?? "";
 const url = (name, query) => `/api/${name}?${new URLSearchParams(query)}`;
-const offline = () => Object.assign(new Error("the dashboard process does not answer"), { code: "offline" });
-const refusal = (body) => Object.assign(new Error(body.message), { code: body.code });
+const failure = (code, message) => Object.assign(new Error(message), { code });
+const offline = () => failure("offline", "the dashboard process does not answer");
+const refusal = (body) => failure(body.code, body.message);
 const TIMEOUT_MS = 45_000; // above the default timeout of a request to the masters
 
 export const hasToken = () => token() !== "";
@@ -33,16 +34,22 @@ export async function logIn(credential) {
   localStorage.setItem("token", (await request("POST", "login", {}, credential)).token);
 }
 
-/** Upload a file. This uses XMLHttpRequest because fetch does not report upload progress. */
-export function put(query, file, onProgress, signal) {
+/** Upload a blob. This uses XMLHttpRequest because fetch does not report upload progress. */
+export function put(query, blob, onProgress, signal) {
   return new Promise((resolve, reject) => {
+    signal.throwIfAborted();
     const xhr = Object.assign(new XMLHttpRequest(), { responseType: "json" });
     xhr.open("PUT", url("file", query));
     xhr.setRequestHeader("X-Dfs-Token", token());
     xhr.upload.onprogress = (event) => onProgress(event.loaded);
-    xhr.onload = () => (xhr.status === 200 ? resolve() : reject(xhr.response ? refusal(xhr.response) : offline()));
-    xhr.onerror = () => reject(new Error("the connection was lost, or the local file cannot be read"));
-    xhr.onabort = signal.onabort = () => (xhr.abort(), reject(new Error("cancelled")));
-    xhr.send(file);
+    xhr.onload = () => (xhr.status === 200 ? resolve() : reject(xhr.response ? refusal(xhr.response) : fromProxy(xhr)));
+    xhr.onerror = () => reject(failure("offline", "the connection was lost, or the local file cannot be read"));
+    xhr.onabort = () => reject(signal.reason);
+    signal.onabort = () => xhr.abort();
+    xhr.send(blob);
   });
+}
+
+function fromProxy({ status, statusText }) {
+  return status >= 500 ? offline() : failure("proxy", `a proxy refused the upload with HTTP ${status} ${statusText}`);
 }

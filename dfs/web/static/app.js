@@ -41,6 +41,7 @@ async function loadSession() {
   if (!api.hasToken()) return;
   const earlier = state.session;
   await load("session", () => api.get("session"));
+  if (state.session) uploads.setUser(state.session.name);
   const failure = state.session?.archive_failure;
   if (earlier && failure && failure.id !== earlier.archive_failure?.id) reportFailedDownload(state, failure);
 }
@@ -55,7 +56,6 @@ function pollData() {
 
 function endSession(message) {
   api.forgetToken();
-  uploads.clear();
   for (const key of Object.keys(pending)) delete pending[key];
   Object.assign(state, { session: null, cluster: null, view: null, data: null, errors: {}, loginError: message });
   redraw();
@@ -85,6 +85,7 @@ async function logOut() {
     }
   }
   history.replaceState(null, "", "/");
+  uploads.setUser(null);
   endSession("");
 }
 
@@ -115,6 +116,7 @@ function loginPage() {
   return h("main.login", { id: "login" }, h("form.card", { onsubmit },
     h("h1", h("img", { src: "/static/icon.svg", alt: "" }), "Log in to dfs"),
     h("p.notice.bad", { role: "alert", hidden: !state.loginError }, prose(state.loginError)),
+    h("p.notice.accent", { hidden: !uploads.isActive() }, "Your uploads continue when you log in again."),
     field("Access key ID", { name: "key_id", autocomplete: "username" }),
     field("Secret access key", { name: "secret", type: "password", autocomplete: "current-password" }),
     h("button.primary", "Log in"),

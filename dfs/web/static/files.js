@@ -3,6 +3,7 @@
 import { createDirectory, entryActions, pathLink, preview, quoted, readingActions, report, restoreActions } from "./actions.js";
 import { get, post } from "./api.js";
 import { markBadges, markNotice, settingsDialog } from "./buckets.js";
+import { confirmDialog } from "./dialogs.js";
 import { h, redraw } from "./dom.js";
 import { count, duration, name, size, time, versionTime } from "./format.js";
 import { listedTotals, loadHistory, restoreToTime, restoreVersion, versionActions, versionBadges, versionedBadge, versioningNotice } from "./history.js";
@@ -78,7 +79,7 @@ function totalsText({ self, versioning, versioned }) {
 
 function fileRow(state, entry, isSelectable) {
   const { versioned } = state.data;
-  const note = entry.name === ".s3-uploads" ? "Unfinished S3 uploads" : entry.type === "directory" ? count(listedTotals(entry, versioned).file_count, "file") : entry.type === "link" ? `→ ${name(entry.link)}` : entry.type === "file" ? count(entry.replication, "replica") : entry.type;
+  const note = entry.name === ".s3-uploads" ? "Unfinished S3 uploads" : entry.name.endsWith(".upload.dfs-part") ? "Unfinished upload" : entry.type === "directory" ? count(listedTotals(entry, versioned).file_count, "file") : entry.type === "link" ? `→ ${name(entry.link)}` : entry.type === "file" ? count(entry.replication, "replica") : entry.type;
   return h(`tr.${isSelected(entry) ? "selected" : ""}`,
     isSelectable && h("td.select", entryCheckbox(`Select ${name(entry.name)}`, entry)),
     h("td.grow", h("div.named", entryLink(state, entry), markBadges(markOf(state.data, entry)), versionedBadge(versioned.find(({ path }) => path === entry.path))), h("span.muted.narrow", time(entry.mtime_ms))), h("td.wide.muted", note), h("td.num.wide.muted", time(entry.mtime_ms)), h("td.num", size(entry.size)),
@@ -105,12 +106,15 @@ function fileTable(state, entries, isSelectable) {
 }
 
 function uploadActions(state, path) {
-  const choose = (event) => {
-    for (const file of event.target.files) uploads.add(path, file);
-    event.target.value = "";
+  const onchange = ({ target }) => {
+    for (const file of target.files) uploads.add(path, file, file.webkitRelativePath || file.name);
+    target.value = "";
   };
-  return [button("New directory", () => createDirectory(state, path)), button("Upload", () => document.getElementById("chooser").click(), { class: "primary" }),
-    h("input", { id: "chooser", type: "file", multiple: true, hidden: true, onchange: choose })];
+  const opener = (id) => () => document.getElementById(id).click();
+  return [button("New directory", () => createDirectory(state, path)),
+    button("Upload directory", opener("folder-chooser")), button("Upload", opener("chooser"), { class: "primary" }),
+    h("input", { id: "folder-chooser", type: "file", webkitdirectory: true, hidden: true, onchange }),
+    h("input", { id: "chooser", type: "file", multiple: true, hidden: true, onchange })];
 }
 
 function snapshotBanner(state, { snapshot, live }) {
@@ -245,11 +249,34 @@ export const files = {
   },
 };
 
+/** Restore an entry. A file that has its path now takes its place in the trash, if the user agrees. */
+async function restoreFromTrash(state, { path, type, trash_id }) {
+  async function restore() {
+    await post("restore", { path, trash_id });
+    report(state, [["Restored ", pathLink(parentOf(path), path)]]);
+  }
+  try {
+    await restore();
+  } catch (error) {
+    const current = error.code === "already_exists" && type === "file" && (await get("stat", { path }));
+    if (current?.type !== "file" || !(await get("trash/settings")).keep_s) throw error;
+    await confirmDialog({
+      title: `Replace ${quoted(path)}?`,
+      message: `The current file (${size(current.size)}, ${time(current.mtime_ms)}) goes to the trash.`,
+      action: "Replace",
+      isDanger: true,
+      async run() {
+        await post("delete", { path, version: current.version });
+        await restore();
+      },
+    });
+  }
+}
+
 function trashRow(state, entry) {
   const { path, trash_id, key, uid } = entry;
   const actor = [key, uid === null ? null : `UID ${uid}`].filter(Boolean).join(", ");
-  const run = () => post("restore", { path, trash_id }).then(
-    () => report(state, [["Restored ", pathLink(parentOf(path), path)]]), (error) => report(state, [], [prose(error.message)]));
+  const run = () => restoreFromTrash(state, entry).catch((error) => report(state, [], [prose(error.message)]));
   const restore = button("Restore", run, { id: `restore-${trash_id}`, "aria-label": `Restore ${name(path)}` });
   return [[h("span.entry", icon(entry.type), h("span", wrapped(path))), h("span.muted.narrow", versionTime(entry.deleted_ms))], h("span.muted", versionTime(entry.deleted_ms)),
     h("span.muted", actor), h("span.muted", `in ${duration(Math.max(0, entry.expires_ms - Date.now()) / 1000)}`), size(entry.size), may(state, "write", parentOf(path)) && restore];
@@ -269,7 +296,7 @@ export const trash = {
       : empty(text ? "Nothing in the trash matches." : "The trash is empty.");
     return [
       h("div.toolbar", h("p.crumbs", "Trash"), search("Search paths", text, (typed) => link("trash", { search: typed }))),
-      h("section.card.listing", listing, h("footer", h("span.muted", "Newest first. Restoring never replaces an existing file. Snapshots may have files that are no longer here."),
+      h("section.card.listing", listing, h("footer", h("span.muted", "Newest first. Snapshots may have files that are no longer here."),
         data && pager(data, before && link("trash", { search: text }), (last) => link("trash", { search: text, before: last.trash_id })))),
     ];
   },

@@ -12,5 +12,6 @@ const DELETED = {
 
 const stateOf = (root) => (!root || root.is_mirrored ? "off" : root.state);
 export const keepsVersions = (root) => stateOf(root) === "enabled";
-export const replacementNote = (root) => REPLACED[stateOf(root)];
+export const replacementNote = (root, isTrashed) =>
+  isTrashed && !keepsVersions(root) ? "The old content goes to the trash." : REPLACED[stateOf(root)];
 export const deletionNote = (root) => DELETED[stateOf(root)];

@@ -1,107 +1,229 @@
 // The upload queue. An existing file is replaced only on request, and only in the version that the user was shown.
+// A row keeps its place and its height until the user asks for other rows.
 
-import { get, post, put } from "./api.js";
+import { get, post } from "./api.js";
 import { h, redraw } from "./dom.js";
 import { count, name, percent, size, time } from "./format.js";
-import { replacementNote } from "./keeping.js";
+import { keepsVersions, replacementNote } from "./keeping.js";
 import { join } from "./paths.js";
-import { bar, button, card, prose } from "./widgets.js";
+import { discardSaved, patiently, send } from "./sending.js";
+import { bar, button, card, link, prose } from "./widgets.js";
 
 const PARALLEL_MAX = 3;
-const ROWS_MAX = 20;
-const ORDER = ["exists", "failed", "sending", "waiting", "done"];
+const ROWS_MAX = 20; // and as many again for the files that need an answer
+const UNSTOPPABLE_SIZE = 1024 * 1024; // the last bytes of a request can be in the network's buffers already
+const NEEDS_ANSWER = ["exists", "failed"];
+const ACTIVE = ["sending", "waiting"];
+
 let uploads = [];
+let rows = new Set(); // the uploads that are shown, in order
+const waiting = new Set();
+const walks = new Set(); // an AbortController for each dropped entry that is being read
+const discards = new Map(); // by path, the same for the removal of what a cancelled upload has saved
+let sendingCount = 0;
+let serial = 0;
+let user = null;
+let trash = null; // its settings, once a file exists
 
 const inState = (...states) => uploads.filter((upload) => states.includes(upload.state));
+export const isActive = () => sendingCount > 0 || waiting.size > 0 || walks.size > 0;
 
-export function add(directory, file) {
-  uploads.push({ path: join(directory, file.name), file, state: "waiting", sent: 0, version: 0 });
+function update(upload, changes) {
+  Object.assign(upload, changes);
+  if (upload.isUnwanted && isStoppable(upload)) upload.controller.abort();
+  if (NEEDS_ANSWER.includes(upload.state) && rows.size < 2 * ROWS_MAX) rows.add(upload);
+  redraw();
+}
+
+function append(path, file) {
+  const upload = { id: `upload-${++serial}`, path, file, user, sent: 0 };
+  uploads.push(upload);
+  if (rows.size < ROWS_MAX) rows.add(upload);
+  return upload;
+}
+
+/** Queue a file. `relativePath` can have directories, which are created. */
+export const add = (directory, file, relativePath = file.name) => enqueue(append(join(directory, relativePath), file), 0);
+
+function enqueue(upload, version) {
+  update(upload, { state: "waiting", version });
+  waiting.add(upload);
   startNext();
 }
 
 /** Queue a dropped file, or a dropped directory with everything in it. */
 export async function addEntry(directory, entry) {
-  const path = join(directory, entry.name);
-  try {
-    if (entry.isFile) return add(directory, await new Promise((...done) => entry.file(...done)));
-    await post("directory", { path, parents: 1 });
-    const reader = entry.createReader();
-    for (let batch; (batch = await new Promise((...done) => reader.readEntries(...done))).length; ) {
-      for (const child of batch) await addEntry(path, child);
-    }
-  } catch (error) {
-    uploads.push({ path, state: "failed", message: error.message });
-  }
+  const controller = new AbortController();
+  walks.add(controller);
+  await walk(directory, entry, controller.signal);
+  walks.delete(controller);
   redraw(true);
 }
 
-export function clear(states = ORDER) {
-  const removed = new Set(inState(...states));
-  uploads = uploads.filter((upload) => !removed.has(upload));
-  removed.forEach((upload) => upload.abort?.abort());
-  redraw();
+async function walk(directory, entry, signal) {
+  const path = join(directory, entry.name);
+  try {
+    if (entry.isFile) {
+      const file = await new Promise((resolve, reject) => entry.file(resolve, reject));
+      signal.throwIfAborted();
+      return add(directory, file);
+    }
+    await patiently(() => post("directory", { path, parents: 1 }), user, signal);
+    const reader = entry.createReader();
+    const readBatch = () => new Promise((resolve, reject) => reader.readEntries(resolve, reject));
+    for (let batch = await readBatch(); batch.length; batch = await readBatch()) {
+      for (const child of batch) {
+        signal.throwIfAborted();
+        await walk(path, child, signal);
+      }
+    }
+  } catch (error) {
+    if (!signal.aborted) update(append(path, null), { state: "failed", message: error.message });
+  }
 }
 
 function startNext() {
-  inState("waiting").slice(0, PARALLEL_MAX - inState("sending").length).forEach(send);
+  for (const upload of waiting) {
+    if (sendingCount >= PARALLEL_MAX) break;
+    waiting.delete(upload);
+    run(upload);
+  }
+}
+
+async function run(upload) {
+  const controller = new AbortController();
+  discards.get(upload.path)?.abort();
+  sendingCount++;
+  update(upload, { state: "sending", sent: 0, isReconnecting: false, isFinishing: false, isUnwanted: false, controller });
+  try {
+    const existing = await send(upload, controller.signal, (changes) => update(upload, changes));
+    if (existing) trash ??= await get("trash/settings");
+    update(upload, { state: existing ? "exists" : "done", existing });
+  } catch (error) {
+    if (controller.signal.aborted) discard(upload);
+    update(upload, { state: controller.signal.aborted ? "cancelled" : "failed", message: error.message });
+  }
+  sendingCount--;
+  startNext();
+  if (!isActive()) redraw(true);
+}
+
+function discard(upload) {
+  const controller = new AbortController();
+  discards.set(upload.path, controller);
+  discardSaved(upload, controller.signal);
+}
+
+/** A request that is about to be committed is left to finish, so that its row tells what has happened. */
+const isStoppable = ({ file, sent, isFinishing }) => !isFinishing || file.size - sent > UNSTOPPABLE_SIZE;
+
+function cancel(upload) {
+  if (waiting.delete(upload)) update(upload, { state: "cancelled" });
+  else update(upload, { isUnwanted: true });
+}
+
+function cancelAll() {
+  walks.forEach((controller) => controller.abort());
+  inState(...ACTIVE).forEach(cancel);
+}
+
+function clear() {
+  walks.forEach((controller) => controller.abort());
+  waiting.clear();
+  inState("sending").forEach((upload) => upload.controller.abort());
+  uploads = [];
+  rows = new Set();
+  trash = null;
   redraw();
 }
 
-async function send(upload) {
-  Object.assign(upload, { state: "sending", sent: 0, abort: new AbortController() });
-  const { path, version, abort: { signal } } = upload;
-  try {
-    // This check only saves sending the data in vain; the masters refuse a conflict in any case.
-    upload.existing = await get("stat", { path }).catch(() => null);
-    if (signal.aborted) throw new Error("cancelled");
-    if (upload.existing?.type === "file" && upload.existing.version !== version) upload.state = "exists";
-    else {
-      await put({ path, version: upload.existing ? version : 0 }, upload.file, (sent) => ((upload.sent = sent), redraw()), signal);
-      upload.state = "done";
-    }
-  } catch (error) {
-    Object.assign(upload, { state: "failed", message: error.message });
-  }
-  startNext();
-  if (!inState("waiting", "sending").length) redraw(true);
+/** The queue belongs to one user, and waits while that user's session has expired. Logging out passes null. */
+export function setUser(current) {
+  if (current !== user) clear();
+  user = current;
 }
 
-const requeue = (upload, version) => Object.assign(upload, { state: "waiting", version });
+function showUnfinished() {
+  rows = new Set([...NEEDS_ANSWER, ...ACTIVE].flatMap((state) => inState(state)).slice(0, ROWS_MAX));
+  redraw();
+}
+
+const noteOn = (existing) => replacementNote(existing.versioning, trash?.keeps_replaced);
+const skip = (upload) => upload.state === "exists" && update(upload, { state: "skipped" });
+const replace = (upload, { version }) => upload.state === "exists" && enqueue(upload, version);
 
 /** Offer one answer for the conflicts that the page counts. A later conflict, or a changed file, is asked about again. */
-function conflictBar(mayReplace) {
+function conflictBar(mayReplaceAt) {
   const conflicts = new Map(inState("exists").map((upload) => [upload, upload.existing]));
-  const notes = Map.groupBy(conflicts.values(), ({ versioning }) => replacementNote(versioning));
-  const replaceAll = () => (conflicts.forEach(({ version }, upload) => upload.state === "exists" && requeue(upload, version)), startNext());
-  return h("div.notice.warn.banner", { id: "conflicts", hidden: conflicts.size < 2 }, conflicts.size > 1 && [
-    h("p", h("strong", `${count(conflicts.size, "file")} already exist.`), mayReplace && [...notes].map(([note, files]) => ` ${notes.size > 1 ? `For ${count(files.length, "file")}: ` : ""}${note}`)),
-    button("Skip all", () => clear(["exists"])), mayReplace && button("Replace all", replaceAll, { class: "danger" })]);
+  if (conflicts.size < 2) return h("div", { id: "conflicts", hidden: true });
+  const mayReplace = [...conflicts.keys()].every(({ path }) => mayReplaceAt(path));
+  const notes = Map.groupBy(conflicts.values(), noteOn);
+  const describe = ([note, files]) => (notes.size > 1 ? ` For ${count(files.length, "file")}: ${note}` : ` ${note}`);
+  const forAll = (answer) => () => conflicts.forEach((existing, upload) => answer(upload, existing));
+  return h("div.notice.warn.banner", { id: "conflicts" },
+    h("p", h("strong", `${count(conflicts.size, "file")} already exist.`), mayReplace && [...notes].map(describe)),
+    button("Skip all", forAll(skip)),
+    mayReplace && button("Replace all", forAll(replace), { class: "danger" }));
+}
+
+function progress({ file, sent, isReconnecting }) {
+  const text = `${percent(sent, file.size)} of ${size(file.size)}`;
+  return [bar(file.size, [sent, "accent"]), isReconnecting ? `${text}. Waiting for the connection…` : text];
+}
+
+function outcome({ path, file, replaced }) {
+  const isInTrash = replaced && trash?.keeps_replaced && !keepsVersions(replaced.versioning);
+  const toTrash = h("a", { href: link("trash", { search: path }) }, "trash");
+  return [`Stored, ${size(file.size)}`, isInTrash && [". The old content is in the ", toTrash, "."]];
+}
+
+/** Return the text of a row, followed by its buttons. */
+function describe(upload, mayReplace) {
+  const { existing } = upload;
+  const cancelButton = button("Cancel", () => cancel(upload));
+  switch (upload.state) {
+    case "waiting": return ["Waiting", cancelButton];
+    case "sending": return [progress(upload), isStoppable(upload) && cancelButton];
+    case "done": return [outcome(upload)];
+    case "skipped": return ["Skipped"];
+    case "cancelled": return ["Cancelled"];
+    case "failed": return [prose(upload.message), upload.file && button("Retry", () => enqueue(upload, upload.version))];
+    case "exists": {
+      const note = mayReplace ? noteOn(existing) : "Your key lacks the “write” right to replace it.";
+      return [`Already exists (${size(existing.size)}, ${time(existing.mtime_ms)}). ${note}`,
+        button("Skip", () => skip(upload)),
+        mayReplace && button("Replace", () => replace(upload, existing), { class: "danger" })];
+    }
+  }
 }
 
 function row(upload, mayReplace) {
-  const again = (version) => () => (requeue(upload, version), startNext());
-  const skip = () => ((uploads = uploads.filter((other) => other !== upload)), redraw());
-  const { file, sent, existing } = upload;
-  const [detail, ...actions] = {
-    waiting: () => ["Waiting"],
-    sending: () => [[bar(file.size, [sent, "accent"]), `${percent(sent, file.size)} of ${size(file.size)}`],
-      sent < file.size && button("Cancel", () => upload.abort.abort())], // once all is sent, the commit cannot be stopped
-    done: () => [`Stored, ${size(file.size)}`],
-    failed: () => [prose(upload.message), file && button("Retry", again(0))],
-    exists: () => [`Already exists (${size(existing.size)}, ${time(existing.mtime_ms)}). ${mayReplace ? replacementNote(existing.versioning) : "Your key lacks the “write” right to replace it."}`,
-      button("Skip", skip), mayReplace && button("Replace", again(existing.version), { class: "danger" })],
-  }[upload.state]();
-  // The ID keeps a focused button from being reused for another file.
-  upload.id ??= `upload-${Math.random()}`;
-  return h(`li.${upload.state}`, { id: upload.id }, h("div", h("strong", name(upload.path)), h("p", detail)), actions);
+  const [text, ...buttons] = describe(upload, mayReplace);
+  // The ID keeps a focused button from being reused for another file, or for another answer.
+  return h(`li.${upload.state}`, { id: `${upload.id}-${upload.state}` },
+    h("div", h("strong", name(upload.path)), h("p", text)), buttons);
 }
 
-/** Render the queue. `mayReplace` takes a path, because the uploads can be in several grants. */
-export function render(mayReplace) {
-  if (!uploads.length) return h("div", { hidden: true });
-  const shown = ORDER.flatMap((state) => inState(state)).slice(0, ROWS_MAX);
-  const action = inState("waiting", "sending").length ? button("Cancel all", () => clear(["waiting", "sending"])) : button("Clear", () => clear());
-  return h("div", card(`${inState("done").length} of ${count(uploads.length, "file")} uploaded`, action, conflictBar(inState("exists").every(({ path }) => mayReplace(path))), h("ul", { id: "uploads" }, shown.map((upload) => row(upload, mayReplace(upload.path))))));
+function otherRows() {
+  const hidden = inState(...NEEDS_ANSWER, ...ACTIVE).filter((upload) => !rows.has(upload));
+  const failed = inState("failed");
+  return h("p.others", { hidden: !hidden.length && failed.length < 2 },
+    hidden.length > 0 && [`${count(hidden.length, "unfinished file")} not shown. `, button("Show unfinished", showUnfinished)],
+    failed.length > 1 && button(`Retry ${count(failed.length, "file")}`, () => retryAll(failed), { id: "retry-all" }));
 }
 
-addEventListener("beforeunload", (event) => inState("waiting", "sending").length && event.preventDefault());
+function retryAll(failed) {
+  for (const upload of failed) if (upload.file && upload.state === "failed") enqueue(upload, upload.version);
+}
+
+/** Render the queue. `mayReplaceAt` takes a path, because the uploads can be in several grants. */
+export function render(mayReplaceAt) {
+  if (!uploads.length && !walks.size) return h("div", { hidden: true });
+  const total = uploads.length - inState("skipped").length;
+  const title = `${inState("done").length} of ${count(total, "file")} uploaded`;
+  const action = isActive() ? button("Cancel all", cancelAll, { id: "cancel-all" }) : button("Clear", clear, { id: "clear" });
+  const list = h("ul", { id: "uploads" }, [...rows].map((upload) => row(upload, mayReplaceAt(upload.path))));
+  return h("div", card(title, action, list, otherRows(), conflictBar(mayReplaceAt)));
+}
+
+addEventListener("beforeunload", (event) => isActive() && event.preventDefault());

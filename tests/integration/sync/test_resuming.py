@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from dfs.client.namespace import core_of
+from dfs.client.resume import leftovers
 from dfs.client.write.upload import Upload
 from dfs.errors import (
     AlreadyExists,
@@ -23,7 +24,6 @@ from dfs.errors import (
 )
 from dfs.net.parts import NewAttributes
 from dfs.rules.partial_names import KEPT_S, partial_file_name, upload_name
-from dfs.sync.resume import leftovers
 from tests.support.doubles.local_file_system import without_unnamed_files
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.in_process.commands import Dfs
@@ -259,11 +259,11 @@ def test_upload_that_runs_out_of_space_frees_what_it_saved(admin, source, cause)
 def test_upload_that_expires_during_each_sleep_continues(admin, source, monkeypatch):
     finish, calls = Upload.finish, []
 
-    def expiring(upload, *arguments):
+    def expiring(upload, *arguments, **options):
         calls.append(None)
         if len(calls) % 4 == 0:
             raise Conflict("this put has expired", given_up="yes")
-        return finish(upload, *arguments)
+        return finish(upload, *arguments, **options)
 
     monkeypatch.setattr(Upload, "finish", expiring)
     (transfer := CountedTransfer(admin)).upload(source, "/d/big")
@@ -313,7 +313,7 @@ def test_saved_data_is_read_if_no_server_has_digests(admin, source, monkeypatch)
 
     interrupt(admin, "upload", source, "/d/big", after=6 * MIB)
     saved = saved_size(admin)
-    monkeypatch.setattr("dfs.sync.resume.comparison.request_digests", refuse)
+    monkeypatch.setattr("dfs.client.resume.comparison.request_digests", refuse)
     (transfer := CountedTransfer(admin)).upload(source, "/d/big")
     assert (transfer.saved, admin.read_file("/d/big")[1]) == (saved, DATA)
 

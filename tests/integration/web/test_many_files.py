@@ -67,7 +67,7 @@ def test_all_conflicts_are_skipped_or_replaced_at_once(client, home, page_with_k
     store(client, home, dict.fromkeys(names, b"old"))
     page = page_with_key("list,write")
     upload(page, tmp_path, [*names, "other"])
-    page.shows("#conflicts", "25 files already exist. Replacing cannot be undone")
+    page.shows("#conflicts", "25 files already exist. The old content goes to the trash")
     page.shows("h2", "1 of 26")
     fits_a_phone(page, "conflicts")
     page.press("Skip all")
@@ -93,7 +93,7 @@ def test_key_without_write_can_only_skip_all(client, home, page_with_key, tmp_pa
     ("state", "replacing", "deleting", "kept"),
     [
         ("enabled", "old content is kept as a version", "keeps deleted files as versions", ["early", "late"]),
-        ("suspended", "only if it was stored while versioning was enabled", "Versioning is suspended", ["early"]),
+        ("suspended", "old content goes to the trash", "Versioning is suspended", ["early"]),
     ],
 )
 def test_dialogs_say_what_versioning_keeps(client, home, page_with_key, tmp_path, state, replacing, deleting, kept):
@@ -124,7 +124,7 @@ def test_conflicts_are_described_by_their_own_directory(client, home, page, tmp_
     page.open(f"files?path={home}")
     page.shows("#files", "kept")
     page.drop(tmp_path / "a", tmp_path / "kept")
-    page.shows("#conflicts", "For 1 file: Replacing cannot be undone")
+    page.shows("#conflicts", "For 1 file: The old content goes to the trash")
     page.shows("#conflicts", "For 1 file: The old content is kept")
 
 

@@ -69,6 +69,7 @@ class Dashboard:
     url: str
     link: str
     log_path: Path
+    process: subprocess.Popen | None = None
 
     @property
     def code(self):
@@ -92,7 +93,7 @@ def running_dashboard(cluster, *arguments):
         try:
             found = re.search(r"(http\S+)/#login=\w+", "".join(process.stdout.readline() for _ in range(3)))
             assert found, log_path.read_text()
-            yield Dashboard(found[1], found[0], log_path)
+            yield Dashboard(found[1], found[0], log_path, process)
         finally:
             process.terminate()
 

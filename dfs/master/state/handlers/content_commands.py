@@ -35,7 +35,7 @@ from dfs.master.state.levels import (
 from dfs.master.state.old_formats.level1_errors import stored_text
 from dfs.master.state.operations import effects
 from dfs.master.state.operations.batches import Batch
-from dfs.master.state.operations.declarations import Change, mutation
+from dfs.master.state.operations.declarations import RELEASED, Change, Since, mutation
 from dfs.master.state.operations.lookups import follow
 from dfs.master.state.operations.rights import APPEND, WRITE, Need, Rights, need_to_put, on_path
 from dfs.master.state.operations.version_effects import Effects
@@ -52,7 +52,7 @@ from dfs.net import messages as m
 from dfs.net.attributes import Attributes, changed, new_file, umask_of, with_replication, without_content_xattrs
 from dfs.net.parts import FileFailure, NewAttributes, PackedFile
 from dfs.paths import INODE_MARK, is_below, shown
-from dfs.rules.feature_level import LEVEL_WORK_BUDGET
+from dfs.rules.feature_level import LEVEL_SAFE_RESTORES, LEVEL_WORK_BUDGET
 from dfs.rules.ids import ID_SIZE
 from dfs.rules.inheritance import without_set_ids
 
@@ -65,8 +65,12 @@ def _commit_effects(_parts: StateParts, sent: m.CommitFile, found: m.CommitFile)
     return {found.path: Effect.REWRITE if sent.path.startswith(INODE_MARK) and sent.lock is None else Effect.PUT}
 
 
+SINCE_TRASHED_REPLACEMENTS = Since(RELEASED.level, drops={"trashes_replaced": LEVEL_SAFE_RESTORES})
+
+
 @mutation(
     m.CommitFile,
+    since=SINCE_TRASHED_REPLACEMENTS,
     paths={"path": follow(on_deleted=True)},
     rights=Rights(lambda it: [need_to_put(it.path, it.overwrite or it.version > 0, effects.commits_without_loss)]),
     seals=True,
@@ -78,7 +82,7 @@ def _commit_effects(_parts: StateParts, sent: m.CommitFile, found: m.CommitFile)
     is_user_change=True,
 )
 def commit_file(parts: StateParts, command: m.CommitFile) -> m.StatReply:
-    """Create or replace a file. Replaced content is released immediately; only `Delete` uses the trash."""
+    """Create or replace a file. Without `trashes_replaced`, replaced content is released immediately."""
     if command.emptied_version or command.accepts_later:
         return _commit_in_place(parts, command)
     replication = command.replication or parts.replication
@@ -96,7 +100,7 @@ def commit_file(parts: StateParts, command: m.CommitFile) -> m.StatReply:
         file.size = command.chunks[0].length  # share the chunk map's int object, which saves 32 bytes per file
     add_chunks(parts, command.chunks, content, replication)
     file_extents.page_if_long(parts, file, content.extents)
-    return put_file(parts, resolved, file, is_object=command.root_depth is not None)
+    return put_file(parts, command, resolved, file)
 
 
 def _commit_in_place(parts: StateParts, command: m.CommitFile) -> m.StatReply:
@@ -121,11 +125,15 @@ def _commit_in_place(parts: StateParts, command: m.CommitFile) -> m.StatReply:
     return stat_reply(resolved)
 
 
-def put_file(parts: StateParts, resolved: ResolvedPath, file: File, *, is_object: bool) -> m.StatReply:
+def put_file(
+    parts: StateParts, command: m.CommitFile | m.ComposeFile, resolved: ResolvedPath, file: File
+) -> m.StatReply:
     """Create or replace a validated file. The directories that are created for an object are implicit."""
     existing_depth = len(resolved.chain)
+    if command.trashes_replaced and resolved.node is not None and parts.trash_keep_ms:
+        parts.namespace.copy_to_trash(resolved, parts.clock_ms)
     parts.namespace.put(resolved, file, parts.now_us)
-    if is_object:
+    if command.root_depth is not None:
         mark_implicit(resolved.chain[existing_depth:])
     return stat_reply(resolved)
 

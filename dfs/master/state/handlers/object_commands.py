@@ -15,6 +15,7 @@ from dfs.master.state.content.extent_tree import Piece
 from dfs.master.state.handlers import tree_commands
 from dfs.master.state.handlers.content_commands import (
     FAILURE_TEXT_MAX,
+    SINCE_TRASHED_REPLACEMENTS,
     attributes_at,
     check_replication,
     put_file,
@@ -79,6 +80,7 @@ def _with_prunable(deleted: Iterable[str], root_depth: int) -> list[str]:
 
 @mutation(
     m.ComposeFile,
+    since=SINCE_TRASHED_REPLACEMENTS,
     paths={"path": LITERAL, "ranges": LITERAL, "removed": LITERAL_OR_EMPTY},
     rights=Rights(_needs_to_compose),
     seals=True,
@@ -109,7 +111,7 @@ def compose_file(parts: StateParts, command: m.ComposeFile) -> m.StatReply:
     parts.require_total(growth[0].names, sum(item.stored_size for item in growth))
     file = File(0, 0, mtime_us, parts.changed_us(mtime_us), attributes, 0, extents.EMPTY, rest_ns(command.attributes))
     file_extents.replace_range(parts, file, 0, 0, pieces)
-    reply = put_file(parts, resolved, file, is_object=True)
+    reply = put_file(parts, command, resolved, file)
     if removed is not None and removed.node is not None:
         parts.forget_directory(removed.path, removed.node)
         parts.namespace.discard(removed, parts.now_us)

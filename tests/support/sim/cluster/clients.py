@@ -4,6 +4,8 @@ import asyncio
 from collections.abc import Iterable
 from itertools import accumulate
 
+from msgspec.structs import replace
+
 from dfs.errors import SPACE, SPACE_EXHAUSTED, ChunkNotFound, ConnectionFailed, DfsError, NotEnoughServers
 from dfs.net import messages as m
 from dfs.net.copy_orders import CopyOrder, CopyResult
@@ -54,7 +56,7 @@ class Clients:
         await asyncio.sleep(duration_s)
         extents = tuple(NewExtent(index, 0, length) for index, length in enumerate(lengths))
         commit = m.CommitFile(call, path, tuple(chunks), extents, replication, overwrite=True, parents=True, lock=lock)
-        await self._cluster.ask(commit)
+        await self._cluster.ask(replace(commit, trashes_replaced=duration_s == 1))  # as some puts of a dashboard
         self._files.acknowledge_put(path, call)
         return [chunk.handle for chunk in chunks]
 

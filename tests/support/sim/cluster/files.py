@@ -86,6 +86,8 @@ class Files:
                 self.record_commit(replication, c.decode_command(command.entry)[1], reply)
             case m.CommitFile():
                 self._committed.add(command.call)
+                if command.trashes_replaced and command.path in model.contents and replication.parts.trash_keep_ms:
+                    model.contents[trash_path(replication.parts.trash.next_id - 1)] = model.contents[command.path]
                 model.contents[command.path] = self.puts.get(command.call, ())
             case m.WriteRange():
                 model.write(command.path, command.offset, self.puts[command.call])

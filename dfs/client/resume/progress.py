@@ -1,13 +1,12 @@
 """What the two directions share: the report of their progress, and the rule for keeping it."""
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from dfs.client.local_files import PIECE_SIZE
 from dfs.client.parallel import Meter
-from dfs.client.write.upload import GIVEN_UP
+from dfs.client.write.expiry import is_expiry
 from dfs.errors import Conflict, LimitExceeded, NotFound, QuotaExceeded, is_out_of_space
-from dfs.sync.transfer import Transfer
 
 RESUMABLE_SIZE_MIN: Final = PIECE_SIZE + 1  # a smaller file is transferred in one step
 
@@ -15,9 +14,9 @@ RESUMABLE_SIZE_MIN: Final = PIECE_SIZE + 1  # a smaller file is transferred in o
 class FileProgress:
     """The bytes of one file that have been transferred, and those that an earlier transfer has saved."""
 
-    def __init__(self, transfer: Transfer) -> None:
-        self.moved = Meter(transfer.advance)
-        self.saved = Meter(transfer.skip_ahead)
+    def __init__(self, on_moved: Callable[[int], None] | None, on_saved: Callable[[int], None] | None) -> None:
+        self.moved = Meter(on_moved)
+        self.saved = Meter(on_saved)
 
     def restart(self) -> None:
         self.moved.restart()
@@ -27,7 +26,7 @@ class FileProgress:
 def is_interruption(error: BaseException) -> bool:
     """Return whether saved data should stay. It goes if the source has changed or is gone, or if space is short."""
     if isinstance(error, Conflict):
-        return GIVEN_UP in error.details
+        return is_expiry(error)
     return not (isinstance(error, NotFound | QuotaExceeded | LimitExceeded) or is_out_of_space(error))
 
 

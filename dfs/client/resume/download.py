@@ -18,35 +18,42 @@ from dfs import paths
 from dfs.client.calls.attributes import set_local
 from dfs.client.core import Core
 from dfs.client.local_files import NewFile, SharedFd, check_absent, is_special, local_error, settle
-from dfs.client.namespace import core_of
+from dfs.client.namespace import NamespaceCalls, core_of
 from dfs.client.read.download import has_holes
 from dfs.client.read.revisions import FileRevision
+from dfs.client.resume import leftovers
+from dfs.client.resume.comparison import compare
+from dfs.client.resume.progress import RESUMABLE_SIZE_MIN, FileProgress, gaps, is_interruption
 from dfs.client.write.pace import step_end_s
 from dfs.errors import LocalFileError
 from dfs.net.parts import FileStatus
 from dfs.rules.partial_names import partial_file_name
-from dfs.sync.lock import has_name
-from dfs.sync.resume import leftovers
-from dfs.sync.resume.comparison import compare
-from dfs.sync.resume.progress import RESUMABLE_SIZE_MIN, FileProgress, gaps, is_interruption
-from dfs.sync.transfer import Transfer
 from dfs.system import descriptors
+from dfs.system.descriptors import has_name
 from dfs.system.new_files import link_unnamed, set_mode
 
 _PRIVATE: Final = 0o600
 
 
 def download_file(
-    transfer: Transfer, path: str, size: int, target: Path, *, overwrite: bool, preserve: bool
+    client: NamespaceCalls,
+    path: str,
+    size: int,
+    target: Path,
+    progress: FileProgress,
+    *,
+    overwrite: bool,
+    preserve: bool,
 ) -> FileStatus:
     """Fetch a file as `DfsClient.get` does, and continue an interrupted download to the same target.
 
     `size` is that of the listing. With `preserve`, the file gets the mode, owner and time of its source.
     """
+    core, path = core_of(client), paths.normalise(path)
     if size >= RESUMABLE_SIZE_MIN and not is_special(target):
-        status = _download_resumably(transfer, paths.normalise(path), target, overwrite=overwrite, preserve=preserve)
+        status = _download_resumably(core, path, target, progress, overwrite=overwrite, preserve=preserve)
     else:
-        status = transfer.client.get(path, target, overwrite=overwrite, progress=transfer.advance)
+        status = core.download.get(path, target, overwrite=overwrite, progress=progress.moved.advance)
         if preserve:
             settle(target)
     if preserve:
@@ -54,8 +61,9 @@ def download_file(
     return status
 
 
-def _download_resumably(transfer: Transfer, path: str, target: Path, *, overwrite: bool, preserve: bool) -> FileStatus:
-    core, progress = core_of(transfer.client), FileProgress(transfer)
+def _download_resumably(
+    core: Core, path: str, target: Path, progress: FileProgress, *, overwrite: bool, preserve: bool
+) -> FileStatus:
     if not overwrite:
         check_absent(target)
     revision = core.download.current(path)
