@@ -146,7 +146,7 @@ function directoryView(state) {
   const [saved, versions] = [splitSnapshot(path), data?.versioning ? "Versions" : "Snapshots"];
   const entries = !data ? [] : data.self.type === "directory" ? data.entries : [data.self];
   const firstPage = { path, ...order, ...filterOf(state) };
-  refreshSelection(entries);
+  refreshSelection(state, listingOf(state), entries);
   // The header is there even without entries, so that a link in it keeps the focus while the new order loads.
   const listing = [mayBrowse(state) && fileTable(state, entries, may(state, "list") && (may(state, "read") || (!saved && may(state, "write")))),
     !data ? unavailable(state) : !entries.length && empty(query.after ? "No more entries." : query.filter ? "No name matches." : "This directory is empty.")];

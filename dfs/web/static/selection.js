@@ -1,4 +1,4 @@
-// The selected entries of a directory. They are those of the shown page, unless the user has selected all pages.
+// The selected entries of a directory. They stay selected across its pages and orders, but not under another filter.
 
 import { report, selectionActions } from "./actions.js";
 import { h, redraw } from "./dom.js";
@@ -6,35 +6,57 @@ import { number } from "./format.js";
 import { loadAll } from "./listing.js";
 import { actionButton, button, prose } from "./widgets.js";
 
-const none = () => ({ entries: new Map(), spansPages: false, isLoading: false }); // the entries are by path
+const none = () => ({ entries: new Map(), isLoading: false }); // the entries are by path
 let selection = none();
-const clear = () => ((selection = none()), redraw());
-for (const type of ["hashchange", "dfs-logout"]) addEventListener(type, clear);
-addEventListener("dfs-reload", () => (selection.spansPages = false)); // after a change, only the shown entries are known to exist
+let scope = null; // the directory and the filter of the selection
+let shownPaths = new Set();
+
+function clear() {
+  selection = none();
+  redraw();
+}
+
+addEventListener("dfs-logout", clear);
+addEventListener("hashchange", () => location.hash.startsWith("#/files") || clear());
+addEventListener("dfs-gone", ({ detail: paths }) => paths.forEach((path) => selection.entries.delete(path)));
 
 export const isSelected = ({ path }) => selection.entries.has(path);
-
-/** Bring the selection up to date with the entries of the page. */
-export function refreshSelection(shown) {
-  const fresh = shown.filter(isSelected).map((entry) => [entry.path, entry]);
-  selection.entries = new Map([...(selection.spansPages ? selection.entries : []), ...fresh]);
-}
-
-function checkbox(label, isChecked, select, deselect) {
-  const onchange = ({ target }) => (target.checked ? select() : deselect(), redraw());
-  return h("input", { type: "checkbox", id: label, "aria-label": label, checked: isChecked, onchange });
-}
-
 const add = (entry) => selection.entries.set(entry.path, entry);
-export const entryCheckbox = (label, entry) => checkbox(label, isSelected(entry), () => add(entry), () => selection.entries.delete(entry.path));
-export const pageCheckbox = (label, shown) => checkbox(label, shown.length > 0 && shown.every(isSelected), () => shown.forEach(add), clear);
+const remove = (entry) => selection.entries.delete(entry.path);
+
+/** Bring the selection up to date with the `shown` entries. `query` is that of the listing. */
+export function refreshSelection({ data }, query, shown) {
+  const shownScope = JSON.stringify([query.path, query.filter ?? ""]);
+  if (shownScope !== scope) selection = none();
+  scope = shownScope;
+  shownPaths = new Set(shown.map(({ path }) => path));
+  const stillSelected = shown.filter(isSelected);
+  // Only a complete listing proves that an entry is gone. Otherwise, it may be on another page.
+  if (data?.self && !data.has_more && !query.after) selection.entries.clear();
+  stillSelected.forEach(add);
+}
+
+/** The checkboxes are disabled while all pages load, because the result would undo a change. */
+function checkbox(label, entries) {
+  const onchange = ({ target }) => {
+    entries.forEach(target.checked ? add : remove);
+    redraw();
+  };
+  const checked = entries.length > 0 && entries.every(isSelected);
+  const disabled = selection.isLoading;
+  return h("input", { type: "checkbox", id: label, "aria-label": label, checked, disabled, onchange });
+}
+
+export const entryCheckbox = (label, entry) => checkbox(label, [entry]);
+export const pageCheckbox = checkbox;
 
 async function selectAllPages(state, query) {
-  const mine = Object.assign(selection, { isLoading: true }); // `clear` replaces it, which discards the result
+  const mine = selection; // `clear` replaces it, which discards the result
+  mine.isLoading = true;
   redraw();
   try {
     const entries = await loadAll(query, () => selection !== mine);
-    Object.assign(mine, { entries: new Map(entries.map((entry) => [entry.path, entry])), spansPages: true });
+    mine.entries = new Map(entries.map((entry) => [entry.path, entry]));
   } catch (error) {
     if (selection === mine) report(state, [], [prose(error.message)]);
   }
@@ -42,13 +64,32 @@ async function selectAllPages(state, query) {
   redraw();
 }
 
+/** Return the actions. All are disabled until the selection is complete, and the page is loaded. */
+function availableActions(state) {
+  if (!selection.entries.size) return [];
+  const isIncomplete = () => selection.isLoading || !state.data?.self;
+  return selectionActions(state, [...selection.entries.values()]).map((action) => ({
+    ...action,
+    refusal: action.refusal || (isIncomplete() && "The entries are still loading"),
+    run: () => isIncomplete() || action.run(), // a click can precede the rendering that disables the button
+  }));
+}
+
+function status({ data }) {
+  if (selection.isLoading) return "Selecting…";
+  const paths = [...selection.entries.keys()];
+  const unseenCount = data?.self ? paths.filter((path) => !shownPaths.has(path)).length : 0;
+  return [`${number(paths.length)} selected`, unseenCount > 0 && h("small", ` ${number(unseenCount)} not on this page`)];
+}
+
 /** Render the actions. `query` is that of the listing. */
 export function selectionBar(state, query) {
-  const { entries, isLoading } = selection;
-  const actions = entries.size ? selectionActions(state, [...entries.values()]) : [];
-  const widen = button(query.filter ? "Select all matches" : "Select all pages", () => isLoading || selectAllPages(state, query),
-    { hidden: !(state.data?.has_more || query.after), "aria-disabled": String(isLoading) });
-  return h("div.selection", { hidden: !entries.size, role: "group", "aria-label": "Selection" },
-    h("strong", { role: "status" }, isLoading ? "Selecting…" : `${number(entries.size)} selected`), widen,
-    actions.map(actionButton), button("Clear", clear, { "aria-label": "Clear the selection" }));
+  const label = query.filter ? "Select all matches" : "Select all pages";
+  const widen = button(label, () => selection.isLoading || selectAllPages(state, query),
+    { hidden: !(state.data?.has_more || query.after), "aria-disabled": String(selection.isLoading) });
+  return h("div.selection", { hidden: !selection.entries.size, role: "group", "aria-label": "Selection" },
+    h("strong", { role: "status" }, status(state)),
+    widen,
+    availableActions(state).map(actionButton),
+    button("Clear", clear, { "aria-label": "Clear the selection" }));
 }
