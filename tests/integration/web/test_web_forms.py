@@ -1,10 +1,12 @@
 """What the dashboard's forms do with typed text, and what they report afterwards, in headless Chromium."""
 
 import json
+from contextlib import suppress
 from datetime import UTC, datetime
 
 import pytest
 
+from dfs.errors import InvalidArgument
 from dfs.net.messages import SCHEDULE_KEEP_MAX
 from dfs.runtime.clock import SYSTEM_CLOCK
 from dfs.testing.cluster import WAIT_S, wait_until
@@ -226,7 +228,14 @@ def test_expiry_is_typed_in_the_zone_of_the_browser(client, page, zone, home, la
 
 
 def test_expired_key_is_rotated_with_a_new_expiry(client, operator, page, home, label):
-    key = client.keys.create(label, home, "read", expires_ms=SYSTEM_CLOCK.wall_ms() + 3000)
+    def is_created():
+        with suppress(InvalidArgument):  # the time can pass before the masters get the request
+            return bool(client.keys.create(label, home, "read", expires_ms=SYSTEM_CLOCK.wall_ms() + 500))
+        return False
+
+    wait_until(is_created, WAIT_S, "the key is created")
+    key = key_named(client, label)
+    wait_until(lambda: key.status(client.keys.now_ms()) == "expired", WAIT_S, "the key has expired")
     page.open(f"keys?search={label}")
     page.shows("#keys .badge", "expired")
     assert "enter a new expiry" in operator.send("POST", "/api/keys/rotate", id=key.key_id.hex()).json["message"]
