@@ -195,7 +195,9 @@ class Page:
 
     def press(self, label):
         """Activate a button or a link with the keyboard. `label` is its text or its aria-label."""
-        self._type("button, a[href]", label, "\n")
+        from selenium.webdriver import Keys
+
+        self._type("button, a[href]", label, Keys.ENTER)
 
     def point_at(self, label):
         """Move the pointer to the middle of a button, link or field, and return that position."""
