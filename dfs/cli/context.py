@@ -2,7 +2,7 @@
 
 import os
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cached_property
 from pathlib import Path
@@ -64,6 +64,7 @@ class Cli:
         self.stale_s = 0.0  # maximum age of the metadata that this command accepts
         self.bandwidth_max = 0  # bytes per second; 0 means no limit
         self.command = ""
+        self.failures = Failures("")  # `Command.invoke` replaces it, and derives the exit code from it
         self._warnings: set[str] = set()
         self._client = client
         self._namespace: NamespaceCalls | None = client
@@ -106,7 +107,7 @@ class Cli:
         """The directory that contains all that the credential can see: the default of the commands that survey."""
         return paths.ROOT if self.find_key_file() is None else top_directory(self.namespace.grants())
 
-    def trees(self, path: str, failures: Failures) -> list[str]:
+    def trees(self, path: str) -> list[str]:
         """Return `path`, or if it only leads to grants of the access key, those that exist and have the list right.
 
         Each grant without that right is a failure, because the command's result lacks it.
@@ -116,7 +117,8 @@ class Cli:
             return [path]
         listed, found = grants.roots(KeyRights.LIST, below=path), []
         for root in sorted({*grants.roots(below=path)}.difference(listed)):
-            failures.add(AccessDenied(f"{paths.shown(root)} is omitted: the access key lacks the list right there"))
+            reason = f"{paths.shown(root)} is omitted: the access key lacks the list right there"
+            self.failures.add(AccessDenied(reason))
         for root in listed:
             with suppress(AccessDenied):  # the directory does not exist
                 found.append(self.namespace.stat(root).path)
@@ -136,9 +138,6 @@ class Cli:
     def wants_json(self, flag: bool) -> bool:
         """Return whether to print JSON, as requested by `--json` or the `output` setting."""
         return flag or self.settings.output == "json"
-
-    def failures(self, say: Callable[[str], None] | None = None) -> Failures:
-        return Failures(self.command, debug=self.debug, say=say)
 
     def warn_once(self, text: str) -> None:
         if self.command and text not in self._warnings:  # shell completion has no command, and must print nothing

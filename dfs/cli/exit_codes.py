@@ -107,7 +107,7 @@ class Failures:
     def __init__(self, command: str, *, debug: bool = False, say: Callable[[str], None] | None = None) -> None:
         self._command = command
         self._debug = debug
-        self._say = say
+        self.say = say
         self._codes: set[int] = set()
         self._existing = ("", "")  # (message, target) of the first `TargetExists`
         self.existing_count = 0
@@ -150,10 +150,13 @@ class Failures:
             self.kept.append({"path": label, "code": code, "message": str(error)})
 
     def _report(self, text: str) -> None:
-        if self._say is None:
+        if self.say is None:
             report(self._command, text)
         else:
-            self._say(f"dfs: {self._command}: {text}")
+            self.say(f"dfs: {self._command}: {text}")
+
+    def as_json(self) -> dict[str, object]:
+        return {"failure_count": self.count, "failures": self.kept}
 
     def absorb(self, other: Failures) -> None:
         """Merge in the failures from another phase of the same command."""

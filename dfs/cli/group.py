@@ -136,12 +136,15 @@ class Command(click.Command):
             ]
         return super().parse_args(ctx, args)
 
-    def invoke(self, ctx: click.Context) -> Any:
-        """Run the command, unless this operating system cannot."""
+    def invoke(self, ctx: click.Context) -> None:
+        """Run the command, unless this operating system cannot. It fails if it has recorded any failure."""
         require_system(_full_name(ctx))
         correct_arguments(ctx)
+        cli = ctx.ensure_object(Cli)
+        cli.failures = exit_codes.Failures(cli.command, debug=cli.debug)
         try:
-            return super().invoke(ctx)
+            super().invoke(ctx)
+            cli.failures.finish()
         except (NotFound, click.exceptions.Exit) as error:
             if isinstance(error, NotFound) or error.exit_code == exit_codes.EXIT_NOT_FOUND:
                 warn_of_stored_spellings(ctx)

@@ -18,7 +18,7 @@ lazy from msgspec import structs
 
 from dfs import paths
 from dfs.cli.context import Cli, without_address
-from dfs.cli.exit_codes import Failures, is_fatal
+from dfs.cli.exit_codes import is_fatal
 from dfs.cli.output import display, is_plain
 from dfs.errors import (
     AccessDenied,
@@ -150,7 +150,7 @@ def _step(cli: Cli, listings: Listings, found: Iterable[Operand], part: str, *, 
         yield from (operand.child(name, entry) for name, entry in entries.items())
 
 
-def operands(cli: Cli, typed: Iterable[str], failures: Failures) -> list[Operand]:
+def operands(cli: Cli, typed: Iterable[str]) -> list[Operand]:
     """Expand all arguments in order, as a shell does before a command starts.
 
     Record a failure for each argument that cannot be expanded. Raise for an invalid name or pattern, so that the
@@ -163,20 +163,20 @@ def operands(cli: Cli, typed: Iterable[str], failures: Failures) -> list[Operand
         except DfsError as error:
             if isinstance(error, InvalidName | InvalidArgument) or is_fatal(error):
                 raise
-            failures.add(error)
+            cli.failures.add(error)
     return found
 
 
 def statuses(
-    cli: Cli, typed: Iterable[str], failures: Failures, *, follows_links: bool = True, is_exact: bool = False
+    cli: Cli, typed: Iterable[str], *, follows_links: bool = True, is_exact: bool = False
 ) -> Iterator[tuple[Operand, FileStatus]]:
     """Yield each existing operand with its status. `LINK/` and `LINK/.` follow a symbolic link in any case.
 
     The matches of a pattern keep their listed status, whose size can lack the latest record appends, unless `is_exact`.
     """
-    for operand in operands(cli, typed, failures):
+    for operand in operands(cli, typed):
         status: FileStatus | None = None
-        with failures.catch():
+        with cli.failures.catch():
             is_followed = follows_links or operand.typed.rpartition("/")[2] in ("", ".", "..")
             status = None if is_exact else _listed(operand, is_followed=is_followed)
             status = status or (_stat(cli, operand) if is_followed else cli.namespace.lstat(operand.path))

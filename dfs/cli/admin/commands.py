@@ -245,11 +245,11 @@ def admin_checkpoint(cli: Cli, name: str | None, is_all: bool, as_json: bool) ->
     """
     if name is not None and is_all:
         raise click.UsageError("specify NAME or --all, not both")
-    nodes, failures = _nodes(cli), cli.failures()
+    nodes = _nodes(cli)
     written: list[dict[str, Any]] = []
     masters = {_name(answer, nodes): answer for answer in cli.client.admin.masters()}
     for master in sorted(masters) if is_all else [_select_master(masters, name)]:
-        with failures.catch():
+        with cli.failures.catch():
             checkpoint = cli.client.admin.write_checkpoint(masters[master].address)
             duration_s = round(checkpoint.duration_s, 3)
             written.append({"master": master, **output.fields(checkpoint, "index size"), "duration_s": duration_s})
@@ -258,7 +258,6 @@ def admin_checkpoint(cli: Cli, name: str | None, is_all: bool, as_json: bool) ->
                 output.message(f"{master}: checkpoint {checkpoint.index}, {size}, after {duration}")
     if as_json:
         output.print_json(written)
-    failures.finish()
 
 
 def _select_master(masters: dict[str, MasterAnswer], name: str | None) -> str:

@@ -82,8 +82,7 @@ def fsck_command(
     if len(found) > 1:
         raise InvalidArgument(f"the pattern {path!r} matches {len(found)} paths; fsck checks one tree at a time")
     root = found[0].path
-    failures = cli.failures()
-    trees = cli.trees(root, failures)
+    trees = cli.trees(root)
     status, singles = cli.client.cluster_status(), _SingleCopies()
     layout = reported_layout(status)
     totals, raised_count, earlier = Totals(), 0, MemberFindings()
@@ -121,7 +120,6 @@ def fsck_command(
         _report_unlisted(cli.client.cluster_status(), has_singles=bool(singles.count), with_snapshots=with_snapshots)
     if any(count for problem, count in totals.problems.items() if problem is not Problem.MISPLACED):
         raise click.exceptions.Exit(exit_codes.EXIT_FAILED if totals.is_readable else exit_codes.EXIT_DATA_MISSING)
-    failures.finish()
 
 
 def _report_unlisted(status: GetClusterStatusReply, *, has_singles: bool, with_snapshots: bool) -> None:

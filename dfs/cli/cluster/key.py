@@ -249,10 +249,10 @@ def key_enable(cli: Cli, names: tuple[str, ...], as_json: bool) -> None:
     The restored metadata lacks later revocations and rotations, so review each key first. Revoke a key that was revoked
     since, and rotate one that was rotated since: enabling it would make its old secret valid again.
     """
-    failures, keys = cli.failures(), []
+    keys = []
     try:
         for name in names:
-            with failures.catch():
+            with cli.failures.catch():
                 keys.append(cli.client.keys.enable(name))
         if keys:
             for setting in _bucket_settings(cli, {key.key_id for key in keys}, is_active=True):
@@ -261,9 +261,8 @@ def key_enable(cli: Cli, names: tuple[str, ...], as_json: bool) -> None:
     finally:  # an error does not undo the keys that are already enabled
         if not as_json:
             output.messages(f"enabled access key {key.name}" for key in keys)
-        elif keys or failures.count:
+        elif keys or cli.failures.count:
             output.print_json_array(map(key_json, keys))
-    failures.finish()
 
 
 def _bucket_settings(

@@ -35,9 +35,8 @@ WAIT_PAUSE_S: Final = 1.0  # polling interval of `setrep --wait`
 def touch_command(cli: Cli, paths: tuple[str, ...], no_create: bool, date: str | None) -> None:
     """Set the modification time of PATHS, creating empty files if they do not exist."""
     mtime_ms = parse_time(date) if date is not None else 0
-    failures = cli.failures()
     for typed in paths:
-        with failures.catch():
+        with cli.failures.catch():
             try:
                 is_old = no_create or typed.endswith("/")  # a trailing slash denotes a directory: never create a file
                 cli.client.touch(cli.resolve(typed), mtime_ms=mtime_ms, no_create=is_old)
@@ -46,7 +45,6 @@ def touch_command(cli: Cli, paths: tuple[str, ...], no_create: bool, date: str |
             except NotFound:
                 if not no_create:
                     raise
-    failures.finish()
 
 
 @command("setrep")
@@ -68,22 +66,20 @@ def setrep_command(
     --retained also covers the snapshots and deleted files under PATHS, and needs the cluster secret. It never lowers a
     factor, and the factor of those files cannot be lowered later. --wait covers deleted files only if the path is /.
     """
-    failures = cli.failures()
     changed: list[dict[str, Any]] = []
     warn_of_replication(cli, replication)
-    for operand in operands(cli, paths, failures):
-        with failures.catch():
+    for operand in operands(cli, paths):
+        with cli.failures.catch():
             count = cli.client.set_replication(operand.path, replication, recursive=recursive, retained=retained)
             changed.append({"path": operand.path, "replication": replication, "file_count": count})
             if not as_json:
                 factor = f"{replication} or higher" if retained else replication
                 output.message(f"{operand.shown}: {output.count_text(count, 'file')} set to replication {factor}")
     for one in changed if waits else ():
-        with failures.catch():
+        with cli.failures.catch():
             _wait_for_replicas(cli, str(one["path"]), retained=retained)
     if as_json:
         output.print_json(changed)
-    failures.finish()
 
 
 def _wait_for_replicas(cli: Cli, path: str, *, retained: bool) -> None:

@@ -19,11 +19,9 @@ def truncate_command(cli: Cli, paths: tuple[str, ...], size: int) -> None:
     Truncated data is lost unless a snapshot contains it. Extending a file adds a hole, which reads as zeros and uses no
     disk space.
     """
-    failures = cli.failures()
-    for operand in operands(cli, paths, failures):
-        with failures.catch():
+    for operand in operands(cli, paths):
+        with cli.failures.catch():
             cli.client.truncate(operand.path, size)
-    failures.finish()
 
 
 @command("concat")
@@ -38,14 +36,12 @@ def concat_command(cli: Cli, paths: tuple[str, ...], keep: bool) -> None:
     """
     if len(paths) < 2:
         raise click.UsageError("specify a target and at least one source")
-    failures = cli.failures()
-    sources = [operand.path for operand in operands(cli, paths[1:], failures)]
-    if not failures.count:
-        with failures.catch():
+    sources = [operand.path for operand in operands(cli, paths[1:])]
+    if not cli.failures.count:
+        with cli.failures.catch():
             status = cli.client.concat(cli.resolve(paths[0]), sources, keep_sources=keep)
             count = output.count_text(len(sources), "file")
             output.message(f"added {count}: {output.display(status.path)} has {output.size_text(status.size)}")
-    failures.finish()
 
 
 @command("compact")
@@ -57,10 +53,8 @@ def compact_command(cli: Cli, paths: tuple[str, ...]) -> None:
     The leader also does this in the background, once a file is fragmented enough. The content and the timestamps do not
     change, holes stay holes, and data that snapshots or copies share stays shared.
     """
-    failures = cli.failures()
-    for operand in operands(cli, paths, failures):
-        with failures.catch():
+    for operand in operands(cli, paths):
+        with cli.failures.catch():
             before = cli.client.stat(operand.path).extent_count
             after = cli.client.compact(operand.path).extent_count
             output.message(f"{operand.shown}: {output.count_text(before, 'extent')}, now {after}")
-    failures.finish()

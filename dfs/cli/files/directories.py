@@ -61,9 +61,8 @@ def cd_command(cli: Cli, path: str | None) -> None:
 @pass_cli
 def mkdir_command(cli: Cli, paths: tuple[str, ...], parents: bool, verbose: bool) -> None:
     """Create the directories PATHS."""
-    failures = cli.failures()
     for typed in paths:
-        with failures.catch():
+        with cli.failures.catch():
             path = cli.resolve(typed)
             try:
                 status = cli.namespace.make_directory(path, parents=parents)
@@ -73,7 +72,6 @@ def mkdir_command(cli: Cli, paths: tuple[str, ...], parents: bool, verbose: bool
                 raise NotFound(f"{error.message}; -p creates missing parents", **error.details) from error
             if verbose:
                 output.line(f"made {output.display(status.path)}")
-    failures.finish()
 
 
 @command("rmdir")
@@ -83,9 +81,8 @@ def mkdir_command(cli: Cli, paths: tuple[str, ...], parents: bool, verbose: bool
 @pass_cli
 def rmdir_command(cli: Cli, paths: tuple[str, ...], parents: bool, tolerant: bool) -> None:
     """Remove the empty directories PATHS."""
-    failures = cli.failures()
-    for operand in operands(cli, paths, failures):
-        with failures.catch():
+    for operand in operands(cli, paths):
+        with cli.failures.catch():
             try:
                 cli.namespace.remove_directory(operand.path)
                 for typed in _named_parents(operand.typed) if parents else ():
@@ -93,7 +90,6 @@ def rmdir_command(cli: Cli, paths: tuple[str, ...], parents: bool, tolerant: boo
             except DirectoryNotEmpty:
                 if not tolerant:
                     raise
-    failures.finish()
 
 
 def _named_parents(typed: str) -> Iterator[str]:

@@ -182,7 +182,6 @@ def find_command(
     tests_content = any(test.name in CONTENT_TESTS for test in tests)
     growing_files = lru_cache(maxsize=1)(partial(_growing_files, cli))
     grants = cache(lambda: cli.client.grants() if cli.client.access.uses_key else None)
-    failures = cli.failures()
 
     def is_wanted(operand: Operand, status: FileStatus) -> bool:
         return all(condition(operand, status) != is_negated for condition, is_negated in conditions)
@@ -191,7 +190,7 @@ def find_command(
         """Check a match again. A listing lacks the records of an open tail, which do not update the mtime either."""
         if not tests_content or status.kind is Kind.DIRECTORY or status.link or (cli.stale_s and not deletes):
             return True
-        with failures.catch():
+        with cli.failures.catch():
             # One survey of the tree takes far fewer requests than one for each file, but has no depth limit.
             surveyed = operand if deletes or maxdepth is not None else root
             granted = (held := grants()) and held.root_of(operand.path, KeyRights.LIST)  # ancestors have no survey
@@ -202,8 +201,8 @@ def find_command(
 
     matches: Iterator[tuple[Operand, Operand, FileStatus]] = (
         (root, operand, status)
-        for root, root_status in statuses(cli, paths or (".",), failures, follows_links=False)
-        for operand, status, depth in walk(cli, root, root_status, maxdepth, failures)
+        for root, root_status in statuses(cli, paths or (".",), follows_links=False)
+        for operand, status, depth in walk(cli, root, root_status, maxdepth)
         if depth >= mindepth and is_wanted(operand, status)
     )
     if deletes:
@@ -211,7 +210,7 @@ def find_command(
     found = ((operand, status) for root, operand, status in matches if is_still_wanted(root, operand, status))
     if deletes:
         for operand, status in found:
-            with failures.catch():
+            with cli.failures.catch():
                 if status.kind is Kind.DIRECTORY:
                     cli.client.remove_directory(operand.path)
                 else:
@@ -223,11 +222,10 @@ def find_command(
         output.print_json_array(output.file_json(status, operand.path) for operand, status in found)
     else:
         output.lines(operand.shown for operand, _ in found)
-    codes = [failure["code"] for failure in failures.kept]
+    codes = [failure["code"] for failure in cli.failures.kept]
     if codes == ["not_found"] and len(paths) == 1 and not (conditions or "/" in paths[0]):
         command = f"dfs find -name {shell_quote(paths[0])}"
         output.notice(f"dfs: {cli.command}: `{command}` searches for that name recursively")
-    failures.finish()
 
 
 def _growing_files(cli: Cli, path: str) -> set[str]:

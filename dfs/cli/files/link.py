@@ -40,25 +40,23 @@ def ln_command(cli: Cli, paths: tuple[str, ...], symbolic: bool, force: bool, is
         is_directory = False
     if (len(targets) > 1 or link.endswith("/")) and not is_directory:
         raise LocalError(f"{link!r} is not a directory; create it with `dfs mkdir`")
-    failures = cli.failures()
 
     def link_path(target: str) -> str:
         return path_rules.join(place, path_rules.basename(target.rstrip("/"))) if is_directory else place
 
     if symbolic:
         for target in map(path_rules.from_local, targets):
-            with failures.catch():
+            with cli.failures.catch():
                 _symbolic_link(cli, target, link_path(target), force=force)
     else:
-        sources = list(operands(cli, targets, failures))
+        sources = operands(cli, targets)
         if len(sources) > 1 and not is_directory:
             raise LocalError(f"{link!r} is not a directory; create it with `dfs mkdir`")
         names = NewNames()
         for source in sources:
-            with failures.catch():
+            with cli.failures.catch():
                 if names.take(link_path(source.path), source.path):
                     _hard_link(cli, source, link_path(source.path), force=force, follows=follows)
-    failures.finish()
 
 
 def _symbolic_link(cli: Cli, target: str, path: str, *, force: bool) -> None:

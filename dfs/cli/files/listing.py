@@ -11,7 +11,6 @@ import click
 
 from dfs.cli import output
 from dfs.cli.context import Cli
-from dfs.cli.exit_codes import Failures
 from dfs.cli.group import command, human_option, json_option, pass_cli, stale_option
 from dfs.cli.operands import REMOTE, REMOTE_DIRECTORY, Operand, operands, statuses
 from dfs.cli.quantities import Count
@@ -89,26 +88,24 @@ def ls_command(
     form = "columns" if in_columns or (sys.stdout.isatty() and not in_lines) else "lines"
     form = "null" if is_raw else "json" if as_json else "long" if is_long or in_numbers else form
     with_owners = in_numbers or sys.stdout.isatty()
-    failures = cli.failures()
-    _list(cli, paths or (".",), Style(form=form, with_owners=with_owners, in_numbers=in_numbers, **style), failures)
-    failures.finish()
+    _list(cli, paths or (".",), Style(form=form, with_owners=with_owners, in_numbers=in_numbers, **style))
 
 
-def _list(cli: Cli, typed: tuple[str, ...], style: Style, failures: Failures) -> None:
+def _list(cli: Cli, typed: tuple[str, ...], style: Style) -> None:
     files: list[Entry] = []
     directories: list[Operand] = []
-    for operand, status in statuses(cli, typed, failures):
+    for operand, status in statuses(cli, typed):
         if status.kind is Kind.DIRECTORY and not style.as_themselves:
             directories.append(operand)
         else:
             files.append((operand, status))
     files = _ordered(files, style)
-    groups = _groups(cli, directories, style, failures)
+    groups = _groups(cli, directories, style)
     if style.form == "json":
 
         def entries_below() -> Iterator[Entry]:
             for _, entries in groups:
-                with failures.catch():
+                with cli.failures.catch():
                     yield from entries
 
         found = (entry for part in (files, entries_below()) for entry in part)
@@ -121,13 +118,11 @@ def _list(cli: Cli, typed: tuple[str, ...], style: Style, failures: Failures) ->
         if has_headers and style.form != "null":
             output.line(f"{operand.shown}:" if is_first else f"\n{operand.shown}:")
         is_first = False
-        with failures.catch():
+        with cli.failures.catch():
             _print(entries, style, shows_paths=has_headers and style.form == "null")
 
 
-def _groups(
-    cli: Cli, directories: list[Operand], style: Style, failures: Failures
-) -> Iterator[tuple[Operand, Iterable[Entry]]]:
+def _groups(cli: Cli, directories: list[Operand], style: Style) -> Iterator[tuple[Operand, Iterable[Entry]]]:
     """Yield each directory with its sorted entries; if recursive, subdirectories follow their parent."""
 
     def listed(operand: Operand) -> Iterator[Entry]:
@@ -142,7 +137,7 @@ def _groups(
             yield operand, listed(operand)
             continue
         below: list[Entry] = []
-        with failures.catch():
+        with cli.failures.catch():
             below = list(listed(operand))
         stack.extend(child for child, status in reversed(below) if status.kind is Kind.DIRECTORY)
         yield operand, below
@@ -206,13 +201,12 @@ def _long_row(name: str, status: FileStatus, style: Style) -> tuple[str, ...]:
 @pass_cli
 def tree_command(cli: Cli, /, paths: tuple[str, ...], as_json: bool, **options: Any) -> None:
     """Print the directory tree of PATHS (default: the current directory)."""
-    failures = cli.failures()
     tree = _Tree(cli, **options)
     found: list[dict[str, Any]] = []
     if as_json:
         sys.setrecursionlimit(max(sys.getrecursionlimit(), 10 * PATH_DEPTH_MAX))  # the JSON nests as deeply as the tree
-    for operand in operands(cli, paths or (".",), failures):
-        with failures.catch():
+    for operand in operands(cli, paths or (".",)):
+        with cli.failures.catch():
             status = cli.namespace.stat(operand.path)
             if as_json:
                 found.append(tree.as_json(operand, status, 0))
@@ -224,7 +218,6 @@ def tree_command(cli: Cli, /, paths: tuple[str, ...], as_json: bool, **options: 
         directories = output.count_text(tree.counts[Kind.DIRECTORY], "directory", "directories")
         files = "" if tree.directories_only else f", {output.count_text(tree.counts[Kind.FILE], 'file')}"
         output.line(f"\n{directories}{files}")
-    failures.finish()
 
 
 class _Tree:

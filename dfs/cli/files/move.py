@@ -64,14 +64,13 @@ def rm_command(
     """Move PATHS to the trash. `dfs undelete PATH` can restore them until they expire."""
     if not paths and not force:
         raise click.UsageError("nothing to remove; specify at least one path")
-    failures = cli.failures()
     removed: list[dict[str, Any]] = []
     grace = grace_text(cli) if skip_trash and not (as_json or quiet) else ""
     root_at = cache(partial(_versioned_directory, cli))
-    for operand in operands(cli, _present(cli, paths) if force else paths, failures):
+    for operand in operands(cli, _present(cli, paths) if force else paths):
         if asks and not confirm(f"remove {operand.shown}?"):
             continue
-        with failures.catch():
+        with cli.failures.catch():
             try:
                 reply = cli.client.delete(operand.path, recursive=recursive, skip_trash=skip_trash)
             except NotFound:
@@ -87,7 +86,6 @@ def rm_command(
                 output.message(_removal_text(operand, reply, grace, root_at))
     if as_json:
         output.print_json(removed)
-    failures.finish()
 
 
 def confirm(question: str) -> bool:
@@ -271,8 +269,7 @@ def _to_target(
     """Call `act(source, target path)` for each source in `SOURCE... TARGET`; `act` returns False if it skipped."""
     if len(typed) < 2:
         raise click.UsageError("specify at least one source and a target")
-    failures = cli.failures()
-    sources = list(operands(cli, typed[:-1], failures))
+    sources = operands(cli, typed[:-1])
     if exact and (len(typed) > 2 or len(sources) > 1):
         raise click.UsageError("-T requires exactly one source and one target")
     target = cli.resolve(typed[-1])
@@ -288,7 +285,7 @@ def _to_target(
         _warn_of_local_operand(cli, typed)
     names = NewNames()
     for source in sources:
-        with failures.catch():
+        with cli.failures.catch():
             if not is_directory and typed[-1].endswith("/") and cli.client.stat(source.path).kind is Kind.FILE:
                 raise NotFound(f"target directory {typed[-1]!r} does not exist; create it with `dfs mkdir`")
             if is_directory and source.path == "/":
@@ -304,7 +301,6 @@ def _to_target(
                 if not os.path.lexists(path_rules.to_local(source.typed)) or cli.client.exists(source.path):
                     raise
                 raise NotFound(f"{error}; to upload the local file of that name, use `dfs put`") from error
-    failures.finish()
 
 
 def _warn_of_local_operand(cli: Cli, typed: tuple[str, ...]) -> None:

@@ -10,7 +10,7 @@ from functools import cache
 
 from dfs.cli import output
 from dfs.cli.context import Cli
-from dfs.cli.exit_codes import Failures, report
+from dfs.cli.exit_codes import report
 from dfs.cli.files.traversal import walk
 from dfs.cli.files.version_space import roots_in
 from dfs.cli.operands import Operand, statuses
@@ -39,13 +39,13 @@ class Usage:
 
 def print_usage_by_owner(cli: Cli, paths: Iterable[str], *, with_total: bool, human: bool, as_json: bool) -> None:
     """Print one row for each owner in all `paths`, largest first, and then what their totals have beyond that."""
-    failures, expected = cli.failures(), Usage()
+    expected = Usage()
     owners: defaultdict[int, Usage] = defaultdict(Usage)
-    for operand, status in _outermost(cli, paths, failures):
+    for operand, status in _outermost(cli, paths):
         expected.size += status.size
         expected.stored_size += status.stored_size
         expected.names += status.file_count + status.directory_count + (status.kind is Kind.FILE)
-        _add_tree(cli, owners, operand, status, failures)
+        _add_tree(cli, owners, operand, status)
     rows: list[tuple[int | None, Usage]] = [*sorted(owners.items(), key=lambda it: (-it[1].stored_size, it[0]))]
     listed = _sum(owners.values())
     rest = Usage(*(max(0, getattr(expected, it) - getattr(listed, it)) for it in ("size", "stored_size", "names")))
@@ -58,15 +58,14 @@ def print_usage_by_owner(cli: Cli, paths: Iterable[str], *, with_total: bool, hu
     if rest.stored_size and not as_json:
         old = "old versions, which --stale cannot list" if cli.stale_s else "old versions that cannot be listed"
         report(cli.command, f"(unknown) stands for {old}, unreadable directories, or files that changed meanwhile")
-    failures.finish()
 
 
-def _outermost(cli: Cli, paths: Iterable[str], failures: Failures) -> list[tuple[Operand, FileStatus]]:
+def _outermost(cli: Cli, paths: Iterable[str]) -> list[tuple[Operand, FileStatus]]:
     """Return the operands without those that another one repeats or contains, even through a symbolic link."""
     resolve = cache(lambda path: resolved_status(cli.client, path).path)
     found: dict[str, tuple[Operand, FileStatus]] = {}
-    for operand, status in statuses(cli, paths, failures):
-        with failures.catch():
+    for operand, status in statuses(cli, paths):
+        with cli.failures.catch():
             if operand.listed and not operand.listed.link:  # the matches of a pattern share one request
                 found[join(resolve(parent(operand.path)), basename(operand.path))] = operand, status
             else:
@@ -83,12 +82,12 @@ def _is_inside(path: str, directories: Container[str]) -> bool:
     return False
 
 
-def _add_tree(cli: Cli, owners: defaultdict[int, Usage], top: Operand, status: FileStatus, failures: Failures) -> None:
-    for _, entry, depth in walk(cli, top, status, None, failures):
+def _add_tree(cli: Cli, owners: defaultdict[int, Usage], top: Operand, status: FileStatus) -> None:
+    for _, entry, depth in walk(cli, top, status, None):
         if depth or entry.kind is Kind.FILE:  # a quota does not count its own directory
             owners[entry.uid].add(entry)
     for root in roots_in(cli, status):
-        with failures.catch():
+        with cli.failures.catch():
             for version in cli.client.versioning.history(root.path, recursive=True) if root.version_count else ():
                 if version.status is not None and not version.is_latest:
                     owners[version.status.uid].add(version.status)

@@ -130,12 +130,11 @@ def chgrp_command(cli: Cli, group: str, paths: tuple[str, ...], recursive: bool,
 
 def _change(cli: Cli, paths: tuple[str, ...], change: Change, *, recursive: bool, is_itself: bool = False) -> None:
     """Set the attributes returned by `change(status)` on each path and, if `recursive`, on its descendants."""
-    failures = cli.failures()
     client = cli.client
 
     def found() -> Iterator[tuple[str, FileStatus, bool]]:
-        for operand in operands(cli, paths, failures):
-            with failures.catch():
+        for operand in operands(cli, paths):
+            with cli.failures.catch():
                 status = client.lstat(operand.path) if is_itself else client.stat(operand.path)
                 yield operand.shown, status, is_itself
                 if recursive and status.kind is Kind.DIRECTORY:
@@ -154,5 +153,4 @@ def _change(cli: Cli, paths: tuple[str, ...], change: Change, *, recursive: bool
 
     for shown, error in in_order(apply, found(), Cancellation(), workers=CONCURRENCY, window=2 * CONCURRENCY):
         if error is not None:
-            failures.add(error, shown)
-    failures.finish()
+            cli.failures.add(error, shown)

@@ -84,19 +84,17 @@ def quota_ls(cli: Cli, directory: str | None, effective: bool, human: bool, as_j
     """List the quotas and usage of DIRECTORY (default: /) and its subdirectories."""
     path = cli.resolve(directory) if directory is not None else cli.top
     quotas = cli.client.quotas
-    failures = cli.failures()
-    found = chain.from_iterable(map(quotas.effective, cli.trees(path, failures))) if effective else quotas.list(path)
+    found = chain.from_iterable(map(quotas.effective, cli.trees(path))) if effective else quotas.list(path)
     roots = cache(lambda: roots_below(cli, cli.top))
     if as_json:
         output.print_json_array(quota_json(it) | share_json(within(roots(), it.path)) for it in found)
-    else:
-        listed = list(found)
-        rows = [(*columns(quota, human=human), output.display(quota.path)) for quota in listed]
-        table = output.table([(*HEADER, "DIRECTORY"), *rows], right=(0, 1, 2, 3))
-        output.lines(table if rows else ["there are no quotas"])
-        for quota in listed:
-            report_share(cli, quota.path, within(roots(), quota.path))
-    failures.finish()
+        return
+    listed = list(found)
+    rows = [(*columns(quota, human=human), output.display(quota.path)) for quota in listed]
+    table = output.table([(*HEADER, "DIRECTORY"), *rows], right=(0, 1, 2, 3))
+    output.lines(table if rows else ["there are no quotas"])
+    for quota in listed:
+        report_share(cli, quota.path, within(roots(), quota.path))
 
 
 def columns(quota: QuotaStatus | None, *, human: bool) -> tuple[str, str, str, str]:

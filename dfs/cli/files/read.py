@@ -10,7 +10,6 @@ import click
 
 from dfs.cli import output
 from dfs.cli.context import Cli
-from dfs.cli.exit_codes import Failures
 from dfs.cli.group import command, pass_cli, stale_option
 from dfs.cli.operands import REMOTE, Operand, operands, with_contents
 from dfs.cli.quantities import Seconds, Size
@@ -33,11 +32,9 @@ INTERVAL_HELP: Final = "Polling interval for -f, in seconds."
 @pass_cli
 def cat_command(cli: Cli, paths: tuple[str, ...]) -> None:
     """Concatenate the files PATHS to stdout."""
-    failures = cli.failures()
-    for operand, content in with_contents(cli, operands(cli, paths, failures)):
-        with failures.catch():
+    for operand, content in with_contents(cli, operands(cli, paths)):
+        with cli.failures.catch():
             _print(cli.client.read(operand.path) if content is None else [content])
-    failures.finish()
 
 
 def _print(pieces: Iterable[memoryview | bytes]) -> int:
@@ -50,11 +47,9 @@ def _print(pieces: Iterable[memoryview | bytes]) -> int:
     return size
 
 
-def _with_headers(
-    cli: Cli, paths: tuple[str, ...], failures: Failures, quiet: bool
-) -> Iterator[tuple[Operand, bytes | None]]:
+def _with_headers(cli: Cli, paths: tuple[str, ...], quiet: bool) -> Iterator[tuple[Operand, bytes | None]]:
     """Yield the operands as `with_contents` does; print `==> name <==` before each when there are several."""
-    found = operands(cli, paths, failures)
+    found = operands(cli, paths)
     for index, (operand, content) in enumerate(with_contents(cli, found, BACKWARD_READ_SIZE)):
         if len(found) > 1 and not quiet:
             separator = "\n" if index else ""
@@ -87,17 +82,15 @@ class _FromStart(click.IntRange):
 def head_command(cli: Cli, paths: tuple[str, ...], lines: int | None, size: int | None, quiet: bool) -> None:
     """Print the beginning of the files PATHS, without downloading the rest."""
     _only_one(lines, size)
-    failures = cli.failures()
     count = DEFAULT_LINES if lines is None else lines
-    for operand, content in _with_headers(cli, paths, failures, quiet):
-        with failures.catch():
+    for operand, content in _with_headers(cli, paths, quiet):
+        with cli.failures.catch():
             if content is not None:
                 _print([content[: _after_lines(content, count)[0] if size is None else size]])
             elif size is not None:
                 _print(cli.client.read(operand.path, length=size))
             else:
                 _print(_first_lines(cli, operand.path, count))
-    failures.finish()
 
 
 def _first_lines(cli: Cli, path: str, count: int) -> Iterator[bytes]:
@@ -181,9 +174,8 @@ def tail_command(
     if follow and len(paths) > 1:
         raise click.UsageError("-f accepts only one file")
     is_from_start, count = size or lines or (False, DEFAULT_LINES)
-    failures = cli.failures()
-    for operand, content in _with_headers(cli, paths, failures, quiet):
-        with failures.catch():
+    for operand, content in _with_headers(cli, paths, quiet):
+        with cli.failures.catch():
             if content is not None and not follow:
                 _print([_end_of(content, count, is_from_start=is_from_start, in_bytes=size is not None)])
                 continue
@@ -199,7 +191,6 @@ def tail_command(
             end = start + _print(cli.client.read(operand.path, offset=start))
             if follow:
                 _follow(cli, operand, end, pause_s)
-    failures.finish()
 
 
 def _end_of(content: bytes, count: int, *, is_from_start: bool, in_bytes: bool) -> bytes:

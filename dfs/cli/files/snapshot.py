@@ -296,10 +296,8 @@ def snapshot_rm(cli: Cli, directory: str, names: tuple[str, ...]) -> None:
 
     `dfs snapshot du` shows beforehand how much space that frees.
     """
-    failures = cli.failures()
     path = cli.resolve(directory)
     for name in names:
-        with failures.catch():
+        with cli.failures.catch():
             removed = cli.client.snapshots.remove(path, name)
             output.message(f"removed {output.display(cli.client.snapshots.path(removed.directory, removed.name))}")
-    failures.finish()

@@ -65,8 +65,7 @@ def stat_command(cli: Cli, paths: tuple[str, ...], form: str | None, as_json: bo
     for match in _FORMAT.finditer(form or ""):
         if match[1] is not None and match[1] not in _FIELDS:
             raise click.BadParameter(f"unknown format specifier %{match[1]}; valid specifiers: {' '.join(_FIELDS)}")
-    failures = cli.failures()
-    found = statuses(cli, paths, failures, is_exact=True)
+    found = statuses(cli, paths, is_exact=True)
     if form is not None:
         for operand, status in found:
             output.line(_formatted(form, operand, status))
@@ -78,7 +77,6 @@ def stat_command(cli: Cli, paths: tuple[str, ...], form: str | None, as_json: bo
                 output.line()
             rows = [*_facts(operand, status), *_version_facts(cli, status), *_quota_facts(cli, operand, status)]
             output.lines(output.table(rows, ends_in_prose=True))
-    failures.finish()
 
 
 def _formatted(form: str, operand: Operand, status: FileStatus) -> str:
@@ -173,16 +171,15 @@ def checksum_command(cli: Cli, paths: tuple[str, ...], with_sha256: bool, as_jso
 
     CRC32C detects accidental corruption. Different files can have the same CRC32C: use --sha256 to compare files.
     """
-    failures = cli.failures()
     sums: list[dict[str, Any]] = []
     files = []
-    for operand, status in statuses(cli, paths, failures):
+    for operand, status in statuses(cli, paths):
         if status.kind is Kind.DIRECTORY:
-            failures.add(IsADirectory(f"{operand.typed!r} is a directory, not a file"))
+            cli.failures.add(IsADirectory(f"{operand.typed!r} is a directory, not a file"))
         else:
             files.append(operand)
     for operand, content in with_contents(cli, files, BLOCK_SIZE):
-        with failures.catch():
+        with cli.failures.catch():
             if with_sha256:
                 checksum = _sha256(cli.client.read(operand.path) if content is None else [content])
             elif content is None:
@@ -194,7 +191,6 @@ def checksum_command(cli: Cli, paths: tuple[str, ...], with_sha256: bool, as_jso
                 output.line(f"{checksum.value}  {operand.shown}")
     if as_json:
         output.print_json(sums)
-    failures.finish()
 
 
 def _sha256(pieces: Iterable[memoryview | bytes]) -> FileChecksum:

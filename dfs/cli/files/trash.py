@@ -45,10 +45,9 @@ def undelete_command(cli: Cli, typed_paths: tuple[str, ...], trash_id: int | Non
         raise click.UsageError("--id requires exactly one path")
     if trash_id is not None and below:
         raise click.UsageError("--id selects one entry, so it cannot be combined with --below")
-    failures = cli.failures()
     restored: list[dict[str, Any]] = []
     for typed in typed_paths:
-        with failures.catch():
+        with cli.failures.catch():
             path = cli.resolve(typed)
             entries: list[TrashEntry] = []
             newer_count = 0 if trash_id or below else count_newer_entries(cli.client, path)
@@ -63,7 +62,6 @@ def undelete_command(cli: Cli, typed_paths: tuple[str, ...], trash_id: int | Non
                 cli.warn_once(newer_entries_text(cli.client, path, newer_count))
     if as_json:
         output.print_json(restored)
-    failures.finish()
 
 
 def _restored_text(path: str, entry_count: int) -> str:
@@ -142,20 +140,18 @@ def expunge_command(cli: Cli, trash_ids: tuple[int, ...], as_json: bool) -> None
 
 
 def _empty(cli: Cli, trash_ids: tuple[int, ...], as_json: bool) -> None:
-    failures = cli.failures()
     count = size = 0
     for trash_id in trash_ids or (0,):
-        with failures.catch():
+        with cli.failures.catch():
             reply = cli.client.empty_trash(trash_id)
             count, size = count + reply.entry_count, size + reply.size
     if as_json:
         output.print_json({"entry_count": count, "size": size})
-    elif count or not failures.count:
+    elif count or not cli.failures.count:
         entries = output.count_text(count, "trash entry", "trash entries")
         output.message(f"deleted {entries} ({output.size_text(size)})")
         if size:
             output.messages(_space_remarks(cli))
-    failures.finish()
 
 
 def grace_text(cli: Cli, *, is_garbage: bool = False) -> str:

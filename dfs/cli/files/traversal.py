@@ -3,7 +3,6 @@
 from collections.abc import Generator, Iterator
 
 from dfs.cli.context import Cli
-from dfs.cli.exit_codes import Failures
 from dfs.cli.operands import Operand
 from dfs.errors import AccessDenied
 from dfs.net.parts import FileStatus, Kind
@@ -11,7 +10,7 @@ from dfs.net.parts import FileStatus, Kind
 type Visit = tuple[Operand, FileStatus, int]  # with the depth below the root
 
 
-def walk(cli: Cli, root: Operand, status: FileStatus, depth_max: int | None, failures: Failures) -> Iterator[Visit]:
+def walk(cli: Cli, root: Operand, status: FileStatus, depth_max: int | None) -> Iterator[Visit]:
     """Yield the root and its entries in pre-order, holding one listing page per level in memory."""
     stack: list[tuple[Operand, Iterator[FileStatus]]] = []
 
@@ -19,7 +18,7 @@ def walk(cli: Cli, root: Operand, status: FileStatus, depth_max: int | None, fai
         yield operand, status, len(stack)
         if status.kind is not Kind.DIRECTORY or len(stack) == depth_max:
             return
-        with failures.catch():
+        with cli.failures.catch():
             if depth_max is not None or not (yield from _whole_tree(cli, operand, len(stack))):
                 stack.append((operand, cli.client.list(operand.path)))
 
@@ -27,7 +26,7 @@ def walk(cli: Cli, root: Operand, status: FileStatus, depth_max: int | None, fai
     while stack:
         directory, entries = stack[-1]
         entry: FileStatus | None = None
-        with failures.catch():
+        with cli.failures.catch():
             entry = next(entries, None)
         if entry is None:
             stack.pop()

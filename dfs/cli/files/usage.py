@@ -63,14 +63,13 @@ def du_command(
     if by_owner:
         print_usage_by_owner(cli, paths or (".",), with_total=with_total, human=human, as_json=as_json)
         return
-    failures = cli.failures()
     depth = 0 if summarize else 1 if max_depth is None else max_depth
     size = stored_size = 0
     versioned: dict[str, list[VersioningStatus]] = {}  # by operand
     roots: list[VersioningStatus] = []  # of the operand that is being listed
 
     def below(operand: Operand, levels: int) -> Iterator[tuple[Operand, FileStatus]]:
-        with failures.catch():
+        with cli.failures.catch():
             for entry in cli.client.list(operand.path):
                 yield operand.child(entry.path), entry
                 if levels > 1 and entry.kind is Kind.DIRECTORY:
@@ -78,7 +77,7 @@ def du_command(
 
     def found() -> Iterator[tuple[Operand, FileStatus]]:
         nonlocal size, stored_size, roots
-        for operand, status in statuses(cli, paths or (".",), failures):
+        for operand, status in statuses(cli, paths or (".",)):
             size, stored_size = size + status.size, stored_size + status.stored_size
             roots = versioned[operand.path] = roots_in(cli, status)
             if depth and status.kind is Kind.DIRECTORY:
@@ -100,7 +99,6 @@ def du_command(
         output.lines(output.table(rows + total, right=(0, 1)))
         for path, inside in versioned.items():
             report_share(cli, path, inside)
-    failures.finish()
 
 
 @command("df")
@@ -266,10 +264,9 @@ def count_command(cli: Cli, paths: tuple[str, ...], human: bool, header: bool, w
 
     Old file versions are left out, except in the usage of a quota.
     """
-    failures = cli.failures()
     items: list[dict[str, Any]] = []
     rows: list[tuple[str, ...]] = [(*(HEADER if with_quota else ()), "DIRECTORIES", "FILES", "SIZE", "PATH")]
-    for operand, total in statuses(cli, paths, failures):
+    for operand, total in statuses(cli, paths):
         status = without_versions(total, roots_in(cli, total))
         is_directory = status.kind is Kind.DIRECTORY
         directories, files = (status.directory_count + 1, status.file_count) if is_directory else (0, 1)
@@ -291,7 +288,6 @@ def count_command(cli: Cli, paths: tuple[str, ...], human: bool, header: bool, w
         output.print_json(items)
     else:
         output.lines(output.table(rows if header else rows[1:], right=range(len(rows[0]) - 1)))
-    failures.finish()
 
 
 def _own_quota(cli: Cli, path: str) -> QuotaStatus | None:

@@ -164,16 +164,16 @@ def versions_lock(cli: Cli, typed: str, lock: str | None, retain: float | None, 
     """
     retention, path = _retention(lock, retain), cli.resolve(typed)
     report = cli.client.versioning.lock(path, retention, bypass=bypass)
-    failures, mode, until_ms = _failures(cli, report), report.lock.mode.name.lower(), report.lock.until_ms
+    _record_failures(cli, report)
+    mode, until_ms = report.lock.mode.name.lower(), report.lock.until_ms
     if as_json:
         result = {"lock": mode, "locked_until_ms": until_ms, **output.fields(report, "locked_count unchanged_count")}
-        output.print_json({"path": path, **result, "failure_count": failures.count, "failures": failures.kept})
+        output.print_json({"path": path, **result, **cli.failures.as_json()})
     else:
         output.message(
             f"{display(path)}: {count_text(report.locked_count, 'file')} locked in {mode} mode until "
-            f"{output.local_time(until_ms)}, {report.unchanged_count} unchanged{_failed_text(failures)}"
+            f"{output.local_time(until_ms)}, {report.unchanged_count} unchanged{_failed_text(cli.failures)}"
         )
-    failures.finish()
 
 
 def _retention(lock: str | None, retain_s: float | None) -> DefaultRetention | None:
@@ -377,9 +377,8 @@ def _print_restored(cli: Cli, path: str, at_ms: int, report: VersionsReport, *, 
     if dry_run and not as_json:
         for action, name, source in report.steps:
             output.line(f"{action:7} {display(name)}{f' from {display(source)}' if source else ''}")
-    failures = cli.failures()
     for name, error in report.failures:
-        failures.add(error, name)
+        cli.failures.add(error, name)
     if as_json:
         output.print_json(restore_json(path, report, with_steps=dry_run))
     else:
@@ -387,13 +386,12 @@ def _print_restored(cli: Cli, path: str, at_ms: int, report: VersionsReport, *, 
         source = f" (snapshot {display(report.snapshot.name)})" if report.snapshot else ""
         output.message(
             f"{display(path)} as of {when}{source}: {count_text(report.restored_count, 'file')} restored, "
-            f"{report.removed_count} deleted, {report.unchanged_count} unchanged{_failed_text(failures)}"
+            f"{report.removed_count} deleted, {report.unchanged_count} unchanged{_failed_text(cli.failures)}"
             f"{' (dry run)' if dry_run else ''}"
         )
     if report.directory_count and not dry_run:
         created = count_text(report.directory_count, "missing directory", "missing directories")
         cli.warn_once(f"created {created} with the mode 0700, because the former permissions are unknown")
-    failures.finish()
 
 
 @versions_command.command("rm", cls=Command)
@@ -413,22 +411,20 @@ def versions_rm(cli: Cli, typed: str, version_id: str | None, skip_trash: bool, 
     path = cli.resolve(typed)
     with _listing_hint(cli, path):
         report = cli.client.versioning.remove(path, version_id, skip_trash=skip_trash, bypass=bypass)
-    failures = _failures(cli, report)
+    _record_failures(cli, report)
     if as_json:
         counts = output.fields(report, "removed_count removed_size")
-        output.print_json({"path": path, **counts, "failure_count": failures.count, "failures": failures.kept})
+        output.print_json({"path": path, **counts, **cli.failures.as_json()})
     else:
         removed = f"{count_text(report.removed_count, 'version')} ({output.size_text(report.removed_size)})"
-        output.message(f"{display(path)}: removed {removed}{_failed_text(failures)}")
-    failures.finish()
+        output.message(f"{display(path)}: removed {removed}{_failed_text(cli.failures)}")
 
 
-def _failures(cli: Cli, report: VersionsReport | LockReport) -> Failures:
-    """Print the first errors of a report."""
-    failures: Failures = cli.failures(lambda text: output.notice(text) if failures.count < ERRORS_SHOWN_MAX else None)
+def _record_failures(cli: Cli, report: VersionsReport | LockReport) -> None:
+    """Record the errors of a report, and print the first ones."""
+    cli.failures.say = lambda text: output.notice(text) if cli.failures.count < ERRORS_SHOWN_MAX else None
     for path, error in report.failures:
-        failures.add(error, path)
-    return failures
+        cli.failures.add(error, path)
 
 
 def _failed_text(failures: Failures) -> str:

@@ -56,10 +56,9 @@ def getfattr_command(
     cli: Cli, paths: tuple[str, ...], name: str | None, dump: bool, only_values: bool, as_json: bool
 ) -> None:
     """List the extended attributes of PATHS."""
-    failures = cli.failures()
     results, name = [], name and from_local(name)
-    for operand in operands(cli, paths, failures):
-        with failures.catch():
+    for operand in operands(cli, paths):
+        with cli.failures.catch():
             xattrs = {known: cli.client.getxattr(operand.path, known) for known in cli.client.listxattr(operand.path)}
             if name is not None:
                 if name not in xattrs:
@@ -79,7 +78,6 @@ def getfattr_command(
                 output.line()
     if as_json:
         output.print_json(results)
-    failures.finish()
 
 
 @command("setfattr")
@@ -93,11 +91,9 @@ def setfattr_command(cli: Cli, paths: tuple[str, ...], name: str | None, value: 
     if (name is None) == (remove is None):
         raise click.UsageError("specify -n NAME -v VALUE to set an attribute, or -x NAME to remove one")
     data = typed_value(value)
-    failures = cli.failures()
-    for operand in operands(cli, paths, failures):
-        with failures.catch():
+    for operand in operands(cli, paths):
+        with cli.failures.catch():
             if name is not None:
                 cli.client.setxattr(operand.path, from_local(name), data)
             elif remove is not None:
                 cli.client.removexattr(operand.path, from_local(remove))
-    failures.finish()

@@ -63,23 +63,20 @@ def get_command(
         raise click.UsageError("the local target is an empty string; is a shell variable unset?")
     if options["force"] and options["skips_existing"]:
         raise click.UsageError("-f and --skip-existing are mutually exclusive")
-    failures = cli.failures()
     if is_stdout(target):
-        for operand, content in with_contents(cli, operands(cli, typed, failures)):
-            with failures.catch():
+        for operand, content in with_contents(cli, operands(cli, typed)):
+            with cli.failures.catch():
                 _write(cli, operand, content, sys.stdout.buffer)
         sys.stdout.buffer.flush()
-        failures.finish()
         return
     check_target(cli, Path(target))
     sources = []
-    for operand, status in statuses(cli, typed, failures):
+    for operand, status in statuses(cli, typed):
         if status.kind is Kind.DIRECTORY and not recursive:
-            failures.add(IsADirectory(f"{operand.typed!r} is a directory; add -r"))
+            cli.failures.add(IsADirectory(f"{operand.typed!r} is a directory; add -r"))
         else:
             sources.append((operand, status))
     if not sources:
-        failures.finish()
         return
     here = LongPath(target)
     is_directory, is_many = presence.is_dir(here), len(typed) > 1 or len(sources) > 1
@@ -115,8 +112,7 @@ def get_command(
         with run.catch():
             downloader.get_files(batched)
     run.summary("fetched", as_json, in_parallel)
-    failures.absorb(run.failures)
-    failures.finish()
+    cli.failures.absorb(run.failures)
 
 
 def _write(cli: Cli, operand: Operand, content: bytes | None, stream: BinaryIO) -> None:
@@ -146,11 +142,10 @@ def getmerge_command(cli: Cli, paths: tuple[str, ...], newline: bool) -> None:
     """
     if len(paths) < 2:
         raise click.UsageError("specify at least one remote file or directory, and a local file")
-    failures = cli.failures()
     if not is_stdout(paths[-1]):
         check_target(cli, Path(paths[-1]))
     sources, mode = [], PUBLIC_MODE
-    for operand, status in statuses(cli, paths[:-1], failures):
+    for operand, status in statuses(cli, paths[:-1]):
         mode = replaced_mode(mode, status.mode)
         if status.kind is Kind.FILE:
             sources.append(operand)
@@ -164,4 +159,4 @@ def getmerge_command(cli: Cli, paths: tuple[str, ...], newline: bool) -> None:
             _write(cli, operand, content, stream)
             stream.write(b"\n" if newline else b"")
         stream.flush()
-        failures.finish()  # raises inside the block, so no partial target is created
+        cli.failures.finish()  # raises inside the block, so no partial target is created

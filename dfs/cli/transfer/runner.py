@@ -7,7 +7,7 @@ from typing import Final
 
 from dfs.cli import output
 from dfs.cli.context import Cli
-from dfs.cli.exit_codes import is_fatal
+from dfs.cli.exit_codes import Failures, is_fatal
 from dfs.cli.progress import Progress
 from dfs.client.resume import leftovers
 from dfs.sync.transfer import Transfer
@@ -22,7 +22,7 @@ class TerminalReporter:
         self._command = cli.command
         self._progress = progress
         self._is_verbose = is_verbose
-        self.failures = cli.failures(say=progress.note)
+        self.failures = Failures(cli.command, debug=cli.debug, say=progress.note)  # the summary counts only these
 
     def advance(self, size: int) -> None:
         self._progress.advance(size)
@@ -73,8 +73,7 @@ class Run(Transfer):
         if as_json:
             names = "removed_count removed_file_count" if includes_removed else "directory_count"
             counts = output.fields(tally, f"file_count {names} size skipped_count")
-            failures = {"failure_count": self.failures.count, "failures": self.failures.kept}
-            output.print_json({**counts, **failures, "seconds": round(seconds, 3)})
+            output.print_json({**counts, **self.failures.as_json(), "seconds": round(seconds, 3)})
         elif prints_text:
             parts = [output.count_text(tally.file_count, "file")]
             if tally.directory_count:
