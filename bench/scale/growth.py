@@ -39,7 +39,7 @@ from dfs.cli.context import Cli
 from dfs.cli.group import cli
 from dfs.cli.registry import COMMANDS, HIDDEN
 from dfs.client import DfsClient
-from dfs.client.namespace import core_of
+from dfs.client.core import core_of
 from dfs.errors import DfsError
 from dfs.fsspec import DfsFileSystem
 from dfs.net import messages as m

@@ -31,7 +31,7 @@ from bench.harness.s3_client import BucketClient
 from bench.harness.s3_servers import gateway_of
 from bench.harness.signals import exit_on_signals
 from dfs.client import DfsClient
-from dfs.client.namespace import core_of
+from dfs.client.core import core_of
 from dfs.client.object_metadata.record import Metadata
 from dfs.config import GIB
 from dfs.errors import NotFound

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from bench.harness.signals import exit_on_signals
 from dfs import paths
 from dfs.client import ClusterAccess, DfsClient
-from dfs.client.namespace import core_of
+from dfs.client.core import core_of
 from dfs.errors import DirectoryNotEmpty, LimitExceeded, NotFound
 from dfs.net import messages as m
 from dfs.net.parts import MasterStatus

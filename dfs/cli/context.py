@@ -19,9 +19,9 @@ lazy from dfs import config as configuration
 lazy from dfs.cli.outages import surviving_outages
 lazy from dfs.client import ClusterAccess, DfsClient
 lazy from dfs.client.calls.grants import top_directory
-lazy from dfs.client.core import Core
+lazy from dfs.client.core import Core, core_of
 lazy from dfs.client.filesystem import client_of
-lazy from dfs.client.namespace import NamespaceCalls, core_of
+lazy from dfs.client.namespace import NamespaceCalls
 lazy from dfs.client.rpc.cluster_search import find_access, find_config, find_key_file, no_cluster, system_cluster_hint
 lazy from dfs.client.rpc.connections import read_rules
 lazy from dfs.client.settings import Settings, settings_path

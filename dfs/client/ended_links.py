@@ -1,6 +1,7 @@
 """The requests with which the dashboard ends and checks share links. They are not part of the public API."""
 
-from dfs.client.namespace import NamespaceCalls, core_of
+from dfs.client.core import core_of
+from dfs.client.namespace import NamespaceCalls
 from dfs.net import messages as m
 from dfs.rules.feature_level import LEVEL_ENDED_LINKS
 

@@ -319,8 +319,3 @@ class NamespaceCalls(LockCalls, TreeCalls):
             count, size = count + reply.entry_count, size + reply.size
             if not reply.has_more or not reply.entry_count:
                 return m.EmptyTrashReply(count, size, reply.has_more)
-
-
-def core_of(client: NamespaceCalls) -> Core:
-    """Return the core of a client, for other interfaces within this package. It is not part of the public API."""
-    return client._core

@@ -12,7 +12,8 @@ from msgspec.structs import replace
 
 from dfs import paths
 from dfs.client.calls.batches import Outcome, delete_all, in_batches, outcomes_of
-from dfs.client.namespace import NamespaceCalls, core_of
+from dfs.client.core import core_of
+from dfs.client.namespace import NamespaceCalls
 from dfs.client.parallel import Cancellation, in_order
 from dfs.client.plan import located_in
 from dfs.client.read.adoption import adopt

@@ -1,6 +1,7 @@
 """Status queries that the interfaces need in addition to those of `DfsClient`. They are not part of the public API."""
 
-from dfs.client.namespace import NamespaceCalls, core_of
+from dfs.client.core import core_of
+from dfs.client.namespace import NamespaceCalls
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus
 from dfs.runtime.clock import Deadline

@@ -31,11 +31,11 @@ from dfs.client import DfsClient, FileStatus, Kind
 from dfs.client.batch_reads import located_pages
 from dfs.client.calls.attributes import as_copy, mode_of_source
 from dfs.client.calls.grants import is_outside_grants
+from dfs.client.core import core_of
 from dfs.client.links import is_link_to
 from dfs.client.listings import Listings
 from dfs.client.local_files import copy_all, make_local_directory
 from dfs.client.local_names import raise_skipped
-from dfs.client.namespace import core_of
 from dfs.client.packs import PackEvents, PackItem
 from dfs.errors import (
     AccessDenied,

@@ -12,9 +12,8 @@ from msgspec.structs import asdict, replace
 from dfs import errors
 from dfs.client import DfsClient
 from dfs.client.api.snapshots import name_for_now
-from dfs.client.core import Core
+from dfs.client.core import Core, core_of
 from dfs.client.filesystem import client_of
-from dfs.client.namespace import core_of
 from dfs.mirror import guards
 from dfs.mirror.attempt import SAVED_MAX, Attempt, OutdatedError
 from dfs.mirror.history import History, taken_ms

@@ -2,9 +2,9 @@
 
 from dfs import paths
 from dfs.client import DfsClient
+from dfs.client.core import core_of
 from dfs.client.diff.pages import MasterDiffer
 from dfs.client.diff.trees import by_path
-from dfs.client.namespace import core_of
 from dfs.client.rpc.paging import paged
 from dfs.errors import AccessDenied, DfsError, InvalidName, LinkLoop, NotADirectory, NotFound
 from dfs.mirror.history import History

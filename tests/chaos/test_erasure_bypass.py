@@ -7,7 +7,7 @@ from unittest.mock import patch
 import pytest
 
 from dfs.admin.local.cluster import LocalCluster
-from dfs.client.namespace import core_of
+from dfs.client.core import core_of
 from dfs.errors import ConnectionFailed, DfsError
 from dfs.net.blocking.channel import Channel
 from dfs.rules.checksum import BLOCK_SIZE

@@ -25,7 +25,7 @@ from dfs.cli.context import Cli
 from dfs.cli.group import cli
 from dfs.client import DfsClient
 from dfs.client.calls.attributes import with_mtime
-from dfs.client.namespace import core_of
+from dfs.client.core import core_of
 from dfs.net.parts import NewAttributes
 from dfs.paths import from_local, to_local
 from dfs.rules import acl

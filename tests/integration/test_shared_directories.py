@@ -10,7 +10,7 @@ import sys
 import pytest
 
 from dfs.client import NewAttributes
-from dfs.client.namespace import core_of
+from dfs.client.core import core_of
 from dfs.errors import QuotaExceeded
 from dfs.mirror import pull
 from dfs.net import messages as m

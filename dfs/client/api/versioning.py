@@ -5,7 +5,8 @@ from collections.abc import Iterator
 from dfs import paths
 from dfs.client.calls.versioned_directories import list_roots
 from dfs.client.calls.versions import Version
-from dfs.client.namespace import NamespaceCalls, core_of
+from dfs.client.core import core_of
+from dfs.client.namespace import NamespaceCalls
 from dfs.client.versioning import lookup
 from dfs.client.versioning.locks import LockReport, lock_files
 from dfs.client.versioning.removal import Removal

@@ -1,12 +1,13 @@
 """`Core`: the connections, the session and the transfer machinery that all interfaces of one client share.
 
 It is internal. `DfsClient`, `ObjectTree` and the mount each hold one, and add their own semantics on top of it.
+An import contract keeps the gateways and `dfs sync` out of this package.
 """
 
 import math
 import threading
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Protocol
 
 from dfs.client.calls.attributes import creator, with_creator
 from dfs.client.calls.locks import LockHolder
@@ -150,3 +151,12 @@ class Core(Caller):
             self.pool.close()
             if self._leader_channel is not None:
                 self._leader_channel.close()
+
+
+class _Client(Protocol):
+    _core: Core
+
+
+def core_of(client: _Client) -> Core:
+    """Return the core of a client. It is not part of the public API."""
+    return client._core

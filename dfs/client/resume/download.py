@@ -16,9 +16,9 @@ from typing import Final
 
 from dfs import paths
 from dfs.client.calls.attributes import set_local
-from dfs.client.core import Core
+from dfs.client.core import Core, core_of
 from dfs.client.local_files import NewFile, SharedFd, check_absent, is_special, local_error, settle
-from dfs.client.namespace import NamespaceCalls, core_of
+from dfs.client.namespace import NamespaceCalls
 from dfs.client.read.download import has_holes
 from dfs.client.read.revisions import FileRevision
 from dfs.client.resume import leftovers

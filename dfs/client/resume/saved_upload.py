@@ -15,7 +15,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from dfs import errors, paths
-from dfs.client.namespace import NamespaceCalls, core_of
+from dfs.client.core import core_of
+from dfs.client.namespace import NamespaceCalls
 from dfs.client.write.expiry import is_expiry
 from dfs.client.write.upload import NO_CALL
 from dfs.net import messages as m

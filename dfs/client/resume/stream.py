@@ -10,7 +10,8 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from dfs import paths
-from dfs.client.namespace import NamespaceCalls, core_of
+from dfs.client.core import core_of
+from dfs.client.namespace import NamespaceCalls
 from dfs.client.resume.saved_upload import SavedDataLost, SavedUpload
 from dfs.client.write.upload import NO_CALL, Commit
 from dfs.client.writer import DfsWriter

@@ -7,8 +7,9 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from dfs.client.core import core_of
 from dfs.client.local_files import PIECE_SIZE, SourceFile
-from dfs.client.namespace import NamespaceCalls, core_of
+from dfs.client.namespace import NamespaceCalls
 from dfs.client.read.download import is_hole
 from dfs.client.resume.comparison import compare
 from dfs.client.resume.progress import RESUMABLE_SIZE_MIN, FileProgress, gaps, is_interruption

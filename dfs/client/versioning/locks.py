@@ -11,7 +11,8 @@ from stat import S_ISREG
 from typing import Final
 
 from dfs import paths
-from dfs.client.namespace import NamespaceCalls, core_of
+from dfs.client.core import core_of
+from dfs.client.namespace import NamespaceCalls
 from dfs.client.rpc.paging import paged
 from dfs.client.versioning.lookup import root_of
 from dfs.errors import DfsError, InvalidArgument, NotFound, NotPermitted

@@ -10,7 +10,8 @@ from operator import itemgetter
 from dfs import paths
 from dfs.client.calls.versioned_directories import list_roots
 from dfs.client.calls.versions import Version, is_in_history, versions_below, versions_of_name
-from dfs.client.namespace import NamespaceCalls, core_of
+from dfs.client.core import core_of
+from dfs.client.namespace import NamespaceCalls
 from dfs.errors import AccessDenied, Conflict, InvalidArgument, LinkLoop, NotADirectory, NotFound
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind

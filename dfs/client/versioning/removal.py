@@ -8,7 +8,8 @@ from typing import Final
 from dfs import paths
 from dfs.client.calls.batches import delete_all
 from dfs.client.calls.versions import Version
-from dfs.client.namespace import NamespaceCalls, core_of
+from dfs.client.core import core_of
+from dfs.client.namespace import NamespaceCalls
 from dfs.client.versioning.lookup import by_name, history, root_of, roots_below, with_id
 from dfs.client.versioning.report import VersionsReport
 from dfs.client.write.upload import NO_CALL

@@ -6,7 +6,8 @@ from stat import S_ISREG
 
 from dfs import paths
 from dfs.client.calls.versions import Version
-from dfs.client.namespace import NamespaceCalls, core_of
+from dfs.client.core import core_of
+from dfs.client.namespace import NamespaceCalls
 from dfs.client.versioning.directories import make_parents
 from dfs.client.versioning.lookup import entry_at
 from dfs.client.versioning.replacement import Replacer, copy_exactly

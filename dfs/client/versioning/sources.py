@@ -8,7 +8,8 @@ from msgspec.structs import replace
 
 from dfs import paths
 from dfs.client.calls.versions import Version, in_trash
-from dfs.client.namespace import NamespaceCalls, core_of
+from dfs.client.core import core_of
+from dfs.client.namespace import NamespaceCalls
 from dfs.client.rpc.paging import paged
 from dfs.client.versioning.lookup import by_name, entry_at, history
 from dfs.client.versioning.past import PastTree, Source

@@ -15,7 +15,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from dfs import paths
-from dfs.client.namespace import NamespaceCalls, core_of
+from dfs.client.core import core_of
+from dfs.client.namespace import NamespaceCalls
 from dfs.client.parallel import Cancellation, in_order
 from dfs.client.rpc.paging import paged
 from dfs.client.versioning.directories import ACLS, make_parents, restored_attributes

@@ -7,9 +7,9 @@ from typing import Final
 
 import msgspec
 
+from dfs.client.core import core_of
 from dfs.client.filesystem import DfsClient
 from dfs.client.local_files import PIECE_SIZE
-from dfs.client.namespace import core_of
 from dfs.client.parallel import Cancellation
 from dfs.client.plan import ServerHealth
 from dfs.client.read.chunks import ReplicaReader

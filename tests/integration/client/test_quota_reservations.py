@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from dfs.client import ClusterAccess, DfsClient
-from dfs.client.namespace import core_of
+from dfs.client.core import core_of
 from dfs.errors import NotEnoughServers, QuotaExceeded, TailOpen
 from dfs.master.state.commands import RevokeDirectories
 from dfs.mirror import pull

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from dfs.client.namespace import core_of
+from dfs.client.core import core_of
 from dfs.client.resume import leftovers
 from dfs.client.write.upload import Upload
 from dfs.errors import (

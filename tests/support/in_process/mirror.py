@@ -10,8 +10,7 @@ from unittest import mock
 
 from dfs import errors
 from dfs.client import DfsClient, Kind, NewAttributes
-from dfs.client.core import Core
-from dfs.client.namespace import core_of
+from dfs.client.core import Core, core_of
 from dfs.client.rpc.interceptors import Interceptor
 from dfs.master.state.cluster.lineage import SKIP_MIN
 from dfs.master.state.commands import SkipIdentifiers

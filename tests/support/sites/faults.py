@@ -5,7 +5,7 @@ import signal
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 
-from dfs.client.namespace import core_of
+from dfs.client.core import core_of
 from dfs.net import messages as m
 from dfs.testing.cluster import WAIT_S, wait_until
 from tests.support.sites.clusters import CHUNK_SIZE, MASTERS, Site

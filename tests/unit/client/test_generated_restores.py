@@ -12,7 +12,7 @@ import pytest
 
 from dfs import errors, paths
 from dfs.client import VersioningState
-from dfs.client.namespace import core_of
+from dfs.client.core import core_of
 from dfs.master.state.levels import LEVEL_VERSIONS
 from dfs.master.state.queries import past
 from dfs.master.state.tree.nodes import Directory

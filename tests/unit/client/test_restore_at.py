@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from dfs.cli.context import Cli
 from dfs.cli.group import cli
 from dfs.client import DefaultRetention, LockMode, VersioningState
-from dfs.client.namespace import core_of
+from dfs.client.core import core_of
 from dfs.client.versioning import sources, tree_restore
 from dfs.errors import Conflict, NotFound
 from dfs.master.state.levels import LEVEL_VERSIONS

@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 
 from dfs.client.calls.undelete import undelete
-from dfs.client.namespace import core_of
+from dfs.client.core import core_of
 from dfs.errors import AccessDenied, AlreadyExists, NotFound, QuotaExceeded
 from dfs.master.state.tree import budget
 from dfs.net import messages as m

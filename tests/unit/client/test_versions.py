@@ -14,7 +14,7 @@ from click.testing import CliRunner
 from dfs.cli.context import Cli
 from dfs.cli.group import cli
 from dfs.client import ClusterAccess, DfsClient
-from dfs.client.namespace import core_of
+from dfs.client.core import core_of
 from dfs.errors import AccessDenied, Overloaded
 from dfs.net import messages as m
 from dfs.testing.memory_client import MemoryClient

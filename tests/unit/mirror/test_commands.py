@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from dfs.cli.context import Cli
 from dfs.cli.exit_codes import exit_code_of
 from dfs.cli.group import cli
-from dfs.client.namespace import core_of
+from dfs.client.core import core_of
 from dfs.errors import QuotaExceeded
 from dfs.mirror import promote
 from dfs.net import messages as m

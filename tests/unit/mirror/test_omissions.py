@@ -9,7 +9,7 @@ import pytest
 
 from dfs import errors
 from dfs.client import NewAttributes
-from dfs.client.namespace import core_of
+from dfs.client.core import core_of
 from dfs.documents import mirror_state
 from dfs.health.checks.mirrors import check_mirrors
 from dfs.health.codes import Code

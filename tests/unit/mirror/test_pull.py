@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from dfs import errors
 from dfs.client import NewAttributes
-from dfs.client.namespace import core_of
+from dfs.client.core import core_of
 from dfs.master.admin.export import export_lines, import_pieces
 from dfs.master.raft_state import MasterState
 from dfs.mirror import Retention, attempt, promote, pull

@@ -9,9 +9,9 @@ import pytest
 from dfs import errors
 from dfs.client import NewAttributes
 from dfs.client.api.snapshots import ChangeKind
+from dfs.client.core import core_of
 from dfs.client.diff.pages import MasterDiffer
 from dfs.client.diff.trees import entries_below
-from dfs.client.namespace import core_of
 from dfs.master.state.versions.roots import SETTINGS_XATTR
 from dfs.mirror import promote, pull
 from dfs.mirror.site import Site

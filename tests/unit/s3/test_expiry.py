@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from dfs import paths
-from dfs.client.namespace import core_of
+from dfs.client.core import core_of
 from dfs.client.object_metadata import stored_tags
 from dfs.client.object_metadata.record import Metadata
 from dfs.client.objects import ObjectTree
