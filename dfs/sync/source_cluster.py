@@ -29,7 +29,7 @@ class SourceCluster:
 
     def __init__(self, client: DfsClient, target: Path) -> None:
         self._target = Path(os.path.realpath(target))
-        self._identity = cluster_identity(client) if isinstance(client, DfsClient) else None  # it has no masters
+        self._identity = _identity(client)
         self._recorded: bytes | None = None
         self._location = self._target, SOURCE_XATTR  # the directory and the attribute that have the record
         for location in self._location, (self._target.parent, _name_in_parent(self._target)):
@@ -82,3 +82,8 @@ def _record_in_parent(target: Path, value: bytes) -> bool:
     except OSError:
         return False
     return True
+
+
+def _identity(client: object) -> int | None:
+    """Return the cluster's identity, or None for a client without masters."""
+    return cluster_identity(client) if isinstance(client, DfsClient) else None
