@@ -2,6 +2,7 @@
 
 import http.client
 import io
+import uuid
 import zipfile
 from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
@@ -26,7 +27,8 @@ class Console(Interface):
         "delete": ("trash",),
         "read version": ("download",),
         "read archive": ("archive",),
-        **dict.fromkeys(("put", "rename", "undelete", "copy from snapshot"), ("",)),
+        "put": ("whole", "pieces"),
+        **dict.fromkeys(("rename", "undelete", "copy from snapshot"), ("",)),
     }
     rename_replaces = False
 
@@ -83,11 +85,23 @@ class Console(Interface):
         """Confirm the replacement again if it has sealed the file's records, which gives them a new version."""
         version = self._version(path) if exists else 0
         try:
-            self._call("PUT", "file", path, content, version=version)
+            self._send(style, path, content, version)
         except Failure as failure:
             if failure.error is not Error.CONFLICT or not exists or (sealed := self._version(path)) == version:
                 raise
-            self._call("PUT", "file", path, content, version=sealed)
+            self._send(style, path, content, sealed)
+
+    def _send(self, style: str, path: str, content: bytes, version: int) -> None:
+        query = {"version": version, "size": len(content), "source": uuid.uuid4().hex}
+        saved = (
+            style == "pieces" and len(content) > 1 and self._call("POST", "upload/prepare", path, **query).json["saved"]
+        )
+        if not saved:
+            self._call("PUT", "file", path, content, version=version)
+            return
+        middle = len(content) // 2
+        self._call("PUT", "file", path, content[:middle], saved=saved["inode"], offset=0, **query)
+        self._call("PUT", "file", path, content[middle:], saved=saved["inode"], offset=middle, **query)
 
     def _version(self, path: str) -> int:
         return self._call("GET", "stat", path).json["version"]

@@ -14,6 +14,7 @@ import mmap
 import os
 import re
 import shutil
+import tempfile
 import time
 from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
@@ -108,7 +109,7 @@ class Library(Interface):
     STYLES: ClassVar = {
         "read": ("whole", "pieces", "many"),
         "list": ("list", "walk"),
-        "put": ("put", "writer", "many", "transaction"),
+        "put": ("put", "writer", "many", "transaction", "resumable"),
         "append": ("",),
         "append record": ("append", "record"),
         "delete": ("trash", "permanent"),
@@ -148,6 +149,10 @@ class Library(Interface):
                 file.write(content)
         elif style == "many":
             self.client.put_many({f"{ROOT}/{path}": content}, overwrite=exists)
+        elif style == "resumable":
+            with tempfile.TemporaryDirectory() as directory:
+                (local := Path(directory, "source")).write_bytes(content)
+                self.client.put(local, f"{ROOT}/{path}", overwrite=exists, resume=True)
         elif style == "transaction":
             with self.client.transaction() as transaction:
                 transaction.put(content, f"{ROOT}/{path}", overwrite=exists)

@@ -128,6 +128,8 @@ def put_path(actor: Actor, path: str, chosen: tuple[Interface, str] | None = Non
         rights = "append"
     if isinstance(via, Console) and old and not old.content and "write" not in via.rights:
         raise Skip  # so does an upload, depending on the file's links and attributes
+    if isinstance(via, Console) and old:
+        actor.trashed.add(path)  # the replaced file goes to the trash
     if style == "sync":
         rights += " read list"
     if old and old.dirty_on is not via:
