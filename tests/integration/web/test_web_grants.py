@@ -220,19 +220,19 @@ def test_files_view_offers_the_actions_of_each_grant_and_follows_changes(client,
 
     (page := any_page).log_in(key_file=ada.key_file)
     page.shows("#files .entry", "f")
-    assert tools() == ["Snapshots", "New directory", "Upload"]
+    assert tools() == ["Snapshots", "End a share link…", "New directory", "Upload", "Settings"]
     page.press(home.rpartition("/")[2])
     page.press("projects")
     page.shows("#files .entry", "work")
     assert (page.texts("#files .entry"), tools(), page.texts("#files input, #files th button")) == (
         ["docs", "work"],
-        [],
+        ["End a share link…"],
         [],
     )
     assert offered("work") == {"Download archive", "Share…", "Versions in snapshots"}
     page.press(ada.docs)
     page.shows("#files .entry", "f")
-    assert (tools(), "Delete…" in offered("f")) == (["Snapshots"], False)
+    assert (tools(), "Delete…" in offered("f")) == (["Snapshots", "End a share link…"], False)
 
     client.keys.grant(ada.name, ada.docs, "read,list,write")
     client.keys.grant(ada.name, odd := f"{home}/{MARKUP}", "append")
