@@ -94,7 +94,7 @@ class Link(NamedTuple):
 
     @property
     def link_id(self) -> bytes:
-        """The ID under which the masters record its end. It does not help to download anything."""
+        """The ID under which the masters record its end. If a release changed it, ended links would work again."""
         return hashlib.sha256(msgspec.json.encode(self)).digest()[:ID_SIZE]
 
     def target(self, secret: DerivedKeys) -> str:

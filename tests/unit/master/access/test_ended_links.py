@@ -7,6 +7,7 @@ from dfs.master.raft_state import MasterState
 from dfs.master.state.clients import ended_links
 from dfs.net import messages as m
 from dfs.rules.feature_level import LEVEL_ENDED_LINKS
+from dfs.web.shares import Link
 from tests.support.in_process.keys import World
 
 LIMIT = 3
@@ -84,3 +85,7 @@ def test_malformed_ids_are_refused(world):
 def test_no_link_is_ended_before_the_upgrade_is_finished():
     with World(level=LEVEL_ENDED_LINKS - 1) as world:
         assert "finish-upgrade" in world.admin.send(m.EndShareLink, *link(1)).text
+
+
+def test_the_recorded_id_of_a_link_is_the_same_in_every_release():
+    assert Link("/f", 7, 0, "", 0, 1_800_000_000).link_id.hex() == "30badc293e6ef1f9384932086d3ad3ef"
