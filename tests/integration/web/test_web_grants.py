@@ -220,7 +220,7 @@ def test_files_view_offers_the_actions_of_each_grant_and_follows_changes(client,
 
     (page := any_page).log_in(key_file=ada.key_file)
     page.shows("#files .entry", "f")
-    assert tools() == ["Snapshots", "End a share link…", "New directory", "Upload", "Settings"]
+    assert tools() == ["Snapshots", "End a share link…", "New directory", "Upload directory", "Upload", "Settings"]
     page.press(home.rpartition("/")[2])
     page.press("projects")
     page.shows("#files .entry", "work")
