@@ -245,4 +245,4 @@ def test_files_view_offers_the_actions_of_each_grant_and_follows_changes(client,
     page.lacks("#files")
     page.press(odd)
     page.shows(".empty", "Your key may not list files here")
-    assert tools() == ["New directory", "Upload"]
+    assert tools() == ["End a share link…", "New directory", "Upload directory", "Upload"]
