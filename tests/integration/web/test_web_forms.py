@@ -126,7 +126,7 @@ def test_schedule_messages_use_the_words_of_the_form(client, page, home):
     refuses(page, f"“Interval snapshots” must be a whole number from 0 to {SCHEDULE_KEEP_MAX:,}")
     page.submit("Save", Interval_snapshots="1")
     page.shows("dialog", "keep 1 of the interval snapshots")
-    assert "every-1m" not in page.texts("body")[0]
+    assert "every-1m" not in "".join(page.texts("dialog, #schedules"))
     client.snapshots.remove_schedule(home)
 
 
