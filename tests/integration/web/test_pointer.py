@@ -95,22 +95,17 @@ def test_double_click_opens_one_directory(client, home, page):
 
 
 def test_second_click_on_a_confirmation_does_not_reach_the_page(client, home, page):
-    long_names = [f"{number:02}{'x' * 120}" for number in range(20)]  # their links lie beneath the dialog
-    client.put_many({f"{home}/{name}": b"" for name in long_names})
+    client.put_many({f"{home}/{name}": b"" for name in "ab"})
     open_view(page, f"files?path={home}")
-    page.act(long_names[0], "Delete…")
+    page.act("a", "Delete…")
     position = page.point_at("Move to trash")
-
-    def put_a_link_under_the_pointer():
-        page.shows(".notice.good", "Moved")
-        page.lacks("dialog")
-        wait_until(lambda: long_names[0] not in page.texts(".entry"), WAIT_S, "the list is loaded again")
-        page.browser.execute_script(
-            "document.querySelectorAll('.entry').forEach((link) => (link.style.padding = '20px 0'))"
-        )
-        assert label_at(page, position) in long_names
-
-    page.double_click("Move to trash", put_a_link_under_the_pointer)
+    stretch_links_beneath_the_dialog = """
+        const sheet = new CSSStyleSheet();
+        sheet.replaceSync('.entry::after { content: ""; position: fixed; inset: 0; }');
+        document.adoptedStyleSheets = [sheet];
+    """
+    page.browser.execute_script(stretch_links_beneath_the_dialog)
+    page.double_click("Move to trash", lambda: wait_for_label(page, position, "b"))
     assert changes(page) == ["delete"]
     assert not page.texts("dialog")
 
