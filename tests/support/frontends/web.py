@@ -240,7 +240,8 @@ class Page:
         """Replace the text of a field."""
         from selenium.webdriver import Keys
 
-        self._type("input, textarea", label, Keys.CONTROL, "a", Keys.NULL, Keys.DELETE, text)
+        self._type("input, textarea", label, Keys.CONTROL, "a")  # Firefox holds Control until the end of a call
+        self._type("input, textarea", label, Keys.DELETE, text)
 
     def submit(self, button, **fields):
         """Fill in the form of a dialog or of the login. An underscore stands for a space in a label."""
