@@ -12,7 +12,6 @@ from typing import Final
 from dfs import paths
 from dfs.client.calls.attributes import set_local
 from dfs.client.local_files import make_local_directory
-from dfs.client.resume.download import download_file
 from dfs.client.unpacking import UnpackEvents, UnpackItem, is_packable
 from dfs.errors import DfsError, InvalidArgument, InvalidName, NotADirectory, NotFound
 from dfs.net.messages import LocateManyReply
@@ -208,9 +207,7 @@ class Download(Direction):
 
     def send(self, path: str, size: int) -> int:
         source, target = self.remote_path(path), self.local_path(path)
-        return download_file(
-            self.client, source, size, target, self.transfer.file_progress(), overwrite=True, preserve=True
-        ).size
+        return self.transfer.get(source, size, target, overwrite=True, preserve=True).size
 
     def rename(self, step: Step) -> None:
         self.prepare_parent(step.path)

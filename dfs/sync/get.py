@@ -11,7 +11,6 @@ from dfs import paths
 from dfs.client.batch_reads import located_pages
 from dfs.client.calls.attributes import set_local
 from dfs.client.local_files import drop_special_link, is_special, open_special
-from dfs.client.resume.download import download_file
 from dfs.client.unpacking import UnpackEvents, UnpackItem, is_packable
 from dfs.errors import AlreadyExists, DfsError, LocalError, NameCollision, TargetExists
 from dfs.net.messages import LocateManyReply
@@ -136,15 +135,7 @@ class Downloader:
 
     def _fetch(self, size: int, path: str, local: Path) -> None:
         try:
-            status = download_file(
-                self.transfer.client,
-                path,
-                size,
-                local,
-                self.transfer.file_progress(),
-                overwrite=self.force,
-                preserve=self.preserve,
-            )
+            status = self.transfer.get(path, size, local, overwrite=self.force, preserve=self.preserve)
         except AlreadyExists as error:
             if self.force:
                 raise

@@ -11,8 +11,11 @@ from typing import Any, BinaryIO, Final, Protocol
 
 from dfs import paths
 from dfs.client import DfsClient
+from dfs.client.calls.attributes import set_local
 from dfs.client.filesystem import Resume
-from dfs.client.resume.progress import FileProgress
+from dfs.client.local_files import is_special, settle
+from dfs.client.resume.download import download_file
+from dfs.client.resume.progress import RESUMABLE_SIZE_MIN, FileProgress
 from dfs.errors import DfsError, LocalError
 from dfs.net.parts import FileStatus
 from dfs.sync.workers import Workers
@@ -122,8 +125,21 @@ class Transfer:
             self._workers.check()
         self.reporter.skip_ahead(size)
 
-    def file_progress(self) -> FileProgress:
-        return FileProgress(self.advance, self.skip_ahead)
+    def get(self, path: str, size: int, target: Path, *, overwrite: bool, preserve: bool) -> FileStatus:
+        """Download a file, whose listed size is `size`. A large one continues an interrupted download.
+
+        With `preserve`, the file gets the mode, owner and time of its source.
+        """
+        if size >= RESUMABLE_SIZE_MIN and not is_special(target):
+            progress = FileProgress(self.advance, self.skip_ahead)
+            status = download_file(self.client, path, target, progress, overwrite=overwrite, flushes=preserve)
+        else:
+            status = self.client.get(path, target, overwrite=overwrite, progress=self.advance)
+            if preserve:
+                settle(target)
+        if preserve:
+            set_local(target, status)
+        return status
 
     def put(self, source: Path | BinaryIO, target: str, **options: Any) -> FileStatus:
         """Call `DfsClient.put` with the transfer's progress. A local file continues an interrupted upload."""

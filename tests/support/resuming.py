@@ -4,7 +4,6 @@ from unittest import mock
 
 import pytest
 
-from dfs.client.resume.download import download_file
 from dfs.sync.transfer import Transfer
 
 
@@ -35,8 +34,7 @@ class CountedTransfer(Transfer):
     def download(self, path, target, **options):
         with short_steps():
             size = self.client.stat(path).size
-            options = {"overwrite": True, "preserve": False, **options}
-            return download_file(self.client, path, size, target, self.file_progress(), **options)
+            return self.get(path, size, target, **{"overwrite": True, "preserve": False, **options})
 
 
 def interrupt(client, direction, *arguments, after, **options):

@@ -15,15 +15,14 @@ from pathlib import Path
 from typing import Final
 
 from dfs import paths
-from dfs.client.calls.attributes import set_local
 from dfs.client.core import Core, core_of
-from dfs.client.local_files import NewFile, SharedFd, check_absent, is_special, local_error, settle
+from dfs.client.local_files import NewFile, SharedFd, check_absent, local_error
 from dfs.client.namespace import NamespaceCalls
 from dfs.client.read.download import has_holes
 from dfs.client.read.revisions import FileRevision
 from dfs.client.resume import leftovers
 from dfs.client.resume.comparison import compare
-from dfs.client.resume.progress import RESUMABLE_SIZE_MIN, FileProgress, gaps, is_interruption
+from dfs.client.resume.progress import FileProgress, gaps, is_interruption
 from dfs.client.write.pace import step_end_s
 from dfs.errors import LocalFileError
 from dfs.net.parts import FileStatus
@@ -36,42 +35,18 @@ _PRIVATE: Final = 0o600
 
 
 def download_file(
-    client: NamespaceCalls,
-    path: str,
-    size: int,
-    target: Path,
-    progress: FileProgress,
-    *,
-    overwrite: bool,
-    preserve: bool,
+    client: NamespaceCalls, path: str, target: Path, progress: FileProgress, *, overwrite: bool, flushes: bool
 ) -> FileStatus:
-    """Fetch a file as `DfsClient.get` does, and continue an interrupted download to the same target.
-
-    `size` is that of the listing. With `preserve`, the file gets the mode, owner and time of its source.
-    """
-    core, path = core_of(client), paths.normalise(path)
-    if size >= RESUMABLE_SIZE_MIN and not is_special(target):
-        status = _download_resumably(core, path, target, progress, overwrite=overwrite, preserve=preserve)
-    else:
-        status = core.download.get(path, target, overwrite=overwrite, progress=progress.moved.advance)
-        if preserve:
-            settle(target)
-    if preserve:
-        set_local(target, status)
-    return status
-
-
-def _download_resumably(
-    core: Core, path: str, target: Path, progress: FileProgress, *, overwrite: bool, preserve: bool
-) -> FileStatus:
+    """Fetch a file as `DfsClient.get` does, and continue an interrupted download to the same target."""
+    core = core_of(client)
     if not overwrite:
         check_absent(target)
-    revision = core.download.current(path)
+    revision = core.download.current(paths.normalise(path))
     file = _PartialFile(target, revision.status.mode)
     try:
         file.adopt()
         status = core.download.restarting(revision, partial(_complete, core, file, progress))
-        if preserve:
+        if flushes:
             file.flush()  # as `settle` does, but an interruption during this long step leaves the file resumable
         file.publish(overwrite=overwrite)
     except BaseException as error:

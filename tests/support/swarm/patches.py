@@ -99,7 +99,7 @@ EXPIRY_PAUSE_S = 0.4  # between listing objects and deleting them
 ALWAYS = {
     "dfs.master.files.version_expiry REST_FACTOR": 1,
     "dfs.client.write.pace STEP_S": 0.0,  # with the next one, commands transfer files as on a slow link
-    "dfs.client.resume RESUMABLE_SIZE_MIN": 1000,
+    "dfs.client.resume dfs.sync RESUMABLE_SIZE_MIN": 1000,
     "dfs.client.write AGE_MAX_S": RESERVE_AGE_S,
     "dfs.s3 PART_SIZE_MIN": 1,  # so that small objects can have several parts
     "dfs.mount CACHED_INODES_MIN": 1,
