@@ -179,7 +179,7 @@ def test_every_example_belongs_to_a_command():
         ("help replace a failed disk", 0, "Replace a disk\n---"),
         ("help disk full", 0, "full cluster\n---"),
         ("help degraded", 0, "Best matches:\n  dfs help monitor fix-a-cluster-that-is-not-healthy\n"),
-        ("help proxy", 0, "match:\n  dfs help connect reach-a-private-cluster-through-ssh\n  dfs help s3-gateway "),
+        ("help proxy", 0, "match:\n  dfs help connect reach-a-private-cluster-through-ssh\n  dfs help dashboard "),
         ("help stop a server", 0, "without downtime\n---"),
         ("help uninstall dfs", 0, "  dfs help upgrade uninstall\n"),
         ("help not healthy", 0, "not healthy\n---"),
