@@ -105,7 +105,12 @@ def test_second_click_on_a_confirmation_does_not_reach_the_page(client, home, pa
         document.adoptedStyleSheets = [sheet];
     """
     page.browser.execute_script(stretch_links_beneath_the_dialog)
-    page.double_click("Move to trash", lambda: wait_for_label(page, position, "b"))
+
+    def wait_for_the_new_list():
+        wait_until(lambda: page.texts(".entry") == ["b"], WAIT_S, "the list is loaded again")
+        wait_for_label(page, position, "b")
+
+    page.double_click("Move to trash", wait_for_the_new_list)
     assert changes(page) == ["delete"]
     assert not page.texts("dialog")
 
@@ -124,7 +129,15 @@ def test_double_click_on_revoke_asks_once(client, home, page):
     name = f"pointer{home.rpartition('/')[2]}"
     client.keys.create(name, home, "read")
     open_view(page, f"keys?search={name}")
-    page.double_click(f"Revoke {name}", lambda: None)  # the dialog waits for a request
+    page.shows("#keys", name)
+    hold_requests = """
+        const send = fetch;
+        const released = new Promise((resolve) => (window.release = resolve));
+        window.fetch = (...parameters) => released.then(() => send(...parameters));
+    """
+    page.browser.execute_script(hold_requests)  # the dialog opens only after a request
+    page.double_click(f"Revoke {name}")
+    page.browser.execute_script("release()")
     page.shows("dialog")
     assert [request["name"] for request in requests(page)].count("keys/settings") == 1
     page.double_click("Revoke", lambda: page.lacks("dialog"))
