@@ -20,6 +20,7 @@ BENCHMARKS: Final = {
     "extents": "CPU time of commands on a file with many extents",
     "full_quota": "the speed of one user of a mount while another copies into a full quota",
     "grants": "the speed of a key with 100 grants, and of `dfs du --by-owner`",
+    "resume": "the speed of resumable uploads, through the library and in a browser",
     "growth": "the CPU time of every command and interface with N and 10 N files",
     "hard_disks": "a chunk server's cold start and large puts on emulated hard disks",
     "home_link": "`dfs sync` over slow links, directly and through `ssh -D`",
