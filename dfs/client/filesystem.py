@@ -197,7 +197,7 @@ class DfsClient(NamespaceCalls):
         If `path` has other hard links, they keep the old content; with `version`, the file is updated under all names.
 
         By default, an interrupted call leaves nothing behind. With `resume`, which needs a local file, it saves its
-        progress beside `path` in up to 50 steps, and the next such call sends only what is missing. `resume="auto"`
+        progress beside `path` in steps of about 2%, and the next such call sends only what is missing. `resume="auto"`
         saves only after eight seconds, as `dfs put` does, and so costs a fast upload nothing. `resumed`, if given, is
         called instead of `progress` for the bytes that were saved before.
         """

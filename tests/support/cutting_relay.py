@@ -17,6 +17,7 @@ class CuttingRelay:
         self.cuts = []
         self.is_cut = False
         self.stays_cut = True  # otherwise, new connections are accepted at once
+        self.cut_reply = None  # the first reply that contains these bytes also causes a cut, and is lost
         self.before_cut = lambda: None
         self._listening = socket.create_server(("127.0.0.1", 0))
         self.port = self._listening.getsockname()[1]
@@ -46,25 +47,35 @@ class CuttingRelay:
                 if self.is_cut or far.connect_ex(("127.0.0.1", self.target_port)):
                     near.close()
                     continue
-            self._start(self._forward, near, far, self._count)
-            self._start(self._forward, far, near, lambda _size: None)
+            self._start(self._forward, near, far, self._send_request)
+            self._start(self._forward, far, near, self._send_reply)
 
-    def _forward(self, source, sink, count):
+    def _forward(self, source, sink, send):
         try:
             while data := source.recv(PIECE_SIZE):
-                sink.sendall(data)
-                count(len(data))
+                send(sink, data)
         finally:
             sink.shutdown(socket.SHUT_WR)
 
-    def _count(self, size):
+    def _send_request(self, sink, data):
+        sink.sendall(data)
         with self._lock:
-            self.sent += size
+            self.sent += len(data)
             if self.cuts and self.sent >= self.cuts[0]:
                 del self.cuts[0]
-                self.before_cut()
-                self._end_connections()
-                self.is_cut = self.stays_cut
+                self._cut()
+
+    def _send_reply(self, sink, data):
+        with self._lock:
+            if self.cut_reply and self.cut_reply in data:
+                self.cut_reply = None
+                self._cut()
+        sink.sendall(data)
+
+    def _cut(self):
+        self.before_cut()
+        self._end_connections()
+        self.is_cut = self.stays_cut
 
     def _end_connections(self):
         while self._sockets:

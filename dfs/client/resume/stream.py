@@ -15,7 +15,7 @@ from dfs.client.namespace import NamespaceCalls
 from dfs.client.resume.saved_upload import SavedDataLost, SavedUpload
 from dfs.client.write.upload import NO_CALL, Commit
 from dfs.client.writer import DfsWriter
-from dfs.errors import Conflict, DfsError, NotFound, is_out_of_space
+from dfs.errors import Conflict, DfsError, NotADirectory, NotFound, is_out_of_space
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus
 from dfs.rules.feature_level import LEVEL_SAFE_RESTORES
@@ -126,7 +126,8 @@ class StreamUpload:
     def _check(self, size: int) -> None:
         """Refuse early. The chunks of an upload that only its commit refuses take space until they expire."""
         commit = self._commit
-        self._core.ask(m.CheckPut(commit.path, 0, max(0, size), commit.replication, version=commit.version), m.Done)
+        with suppress(NotADirectory):  # unlike the commit, the check does not follow a symbolic link to a directory
+            self._core.ask(m.CheckPut(commit.path, 0, max(0, size), commit.replication, version=commit.version), m.Done)
 
     def _write(self, pieces: Iterator[bytes], replication: int, commit: Commit) -> FileStatus:
         with DfsWriter(self._core.upload, commit, replication, mode="wb") as writer:

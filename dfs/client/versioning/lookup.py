@@ -163,6 +163,8 @@ def listed_time(client: NamespaceCalls, path: str, start_ms: int, precision_ms: 
     below = history(client, resolved(client, path), recursive=True) if precision_ms == 1 else ()
     for version in chain(recent, below):
         if version.time_ms in period:
+            if precision_ms == 1 and version.trash_entry is not None:
+                return start_ms - 1  # a file that has replaced this one has the same time, but is not listed
             is_deletion = version.is_marker or version.trash_entry is not None
             instants.append(version.time_ms - 1 if is_deletion else version.time_ms)
     return max(instants, default=period[-1] if precision_ms <= 1000 else start_ms)

@@ -406,7 +406,7 @@ class CommitFile(Mutation, frozen=True, array_like=True):
     accepts_later: bool = False  # as in `WriteRange`
     emptied_version: int = 0  # requires `version`
     lock: VersionLock | None = None  # of the new version; without a mode, the default retention applies
-    trashes_replaced: bool = False  # the trash gets a copy of the replaced file; ignored before feature level 8
+    trashes_replaced: bool = False  # from level 8, a replaced file goes to the trash unless versioning is enabled
 
 
 @message(0x0207)

@@ -29,6 +29,7 @@ const inState = (...states) => uploads.filter((upload) => states.includes(upload
 export const isActive = () => sendingCount > 0 || waiting.size > 0 || walks.size > 0;
 
 function update(upload, changes) {
+  if (changes.isReconnecting && !isStoppable(upload)) upload.mayBeStored = true;
   Object.assign(upload, changes);
   if (upload.isUnwanted && isStoppable(upload)) upload.controller.abort();
   if (NEEDS_ANSWER.includes(upload.state) && rows.size < 2 * ROWS_MAX) rows.add(upload);
@@ -180,17 +181,18 @@ function outcome({ path, file, replaced }) {
 /** Return the text of a row, followed by its buttons. */
 function describe(upload, mayReplace) {
   const { existing } = upload;
+  const doubt = upload.mayBeStored ? "The connection was lost at the end, so this upload may have stored it." : "";
   const cancelButton = button("Cancel", () => cancel(upload));
   switch (upload.state) {
     case "waiting": return ["Waiting", cancelButton];
     case "sending": return [progress(upload), isStoppable(upload) && cancelButton];
     case "done": return [outcome(upload)];
-    case "skipped": return ["Skipped"];
-    case "cancelled": return ["Cancelled"];
+    case "skipped": return [["Skipped", doubt && `. ${doubt}`]];
+    case "cancelled": return [["Cancelled", doubt && `. ${doubt}`]];
     case "failed": return [prose(upload.message), upload.file && button("Retry", () => enqueue(upload, upload.version))];
     case "exists": {
       const note = mayReplace ? noteOn(existing) : "Your key lacks the “write” right to replace it.";
-      return [`Already exists (${size(existing.size)}, ${time(existing.mtime_ms)}). ${note}`,
+      return [`Already exists (${size(existing.size)}, ${time(existing.mtime_ms)}). ${doubt && `${doubt} `}${note}`,
         button("Skip", () => skip(upload)),
         mayReplace && button("Replace", () => replace(upload, existing), { class: "danger" })];
     }

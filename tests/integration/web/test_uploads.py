@@ -206,6 +206,15 @@ def test_file_that_is_chosen_again_continues_unless_it_has_changed(laptop, clien
     assert (names(client, home), client.read_file(f"{home}/big")[1]) == (["big"], source.read_bytes())
 
 
+def test_upload_whose_reply_is_lost_says_that_it_may_be_stored(laptop, client, home, tmp_path):
+    laptop.relay.cut_reply = b'"name":"unanswered"'
+    choose(laptop.page, local_file(tmp_path, "unanswered", b"x"))
+    laptop.wait_for_cut()
+    assert client.exists(f"{home}/unanswered")
+    laptop.relay.restore()
+    laptop.page.shows("#uploads .exists", "this upload may have stored it")
+
+
 def test_cancelled_upload_leaves_nothing(laptop, client, home, tmp_path):
     laptop.relay.cuts = [laptop.relay.sent + 14 * MIB]
     choose(laptop.page, local_file(tmp_path, "big", DATA))

@@ -1,16 +1,20 @@
 """`DfsClient.put` with `resume`, and the upload of a stream in steps, against an in-process cluster."""
 
 import random
+import time
 from dataclasses import replace
 
 import pytest
 
-from dfs.client import DfsClient
-from dfs.client.resume.stream import StreamUpload
+from dfs.client import DfsClient, VersioningState
+from dfs.client.resume.stream import StreamUpload, trashes_replaced
+from dfs.client.versioning.lookup import listed_time
 from dfs.client.write.expiry import GIVEN_UP, repeat_if_expired
 from dfs.errors import AlreadyExists, Conflict, InvalidArgument, QuotaExceeded
 from dfs.fsspec.file_system import DfsFileSystem
 from dfs.rules.checksum import crc32c
+from dfs.rules.feature_level import LEVEL_PREVIOUS
+from dfs.testing.cluster import WAIT_S, wait_until
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.resuming import short_steps
 from tests.support.slow_proxy import SlowProxy
@@ -223,6 +227,41 @@ def test_replaced_file_goes_to_the_trash_and_its_other_names_keep_it(client, in_
     client.rename("/d/big", "/d/new")
     client.undelete("/d/big")
     assert [client.read_file(path)[1] for path in ("/d/big", "/other", "/d/new")] == [b"old", b"old", DATA]
+
+
+def replace_old_file(client):
+    version = client.put(b"old", "/d/f").version
+    wait_until(lambda: time.time() * 1000 > client.stat("/d/f").mtime_ms + 2, WAIT_S, "the old file has its own time")
+    StreamUpload(client, "/d/f", version).store(iter([b"newer"]), 5)
+
+
+def test_listed_time_of_a_replaced_file_restores_it(client):
+    replace_old_file(client)
+    (entry,) = client.list_trash()
+    client.versioning.restore_at("/d/f", listed_time(client, "/d/f", entry.deleted_ms, 1), force=True)
+    assert client.read_file("/d/f")[1] == b"old"
+
+
+def test_replaced_file_that_stays_as_a_version_is_not_in_the_trash(client):
+    client.versioning.set("/d", VersioningState.ENABLED)
+    replace_old_file(client)
+    assert [version.status.size for version in client.versions("/d/f", with_history=True)] == [5, 3]
+    assert not list(client.list_trash())
+
+
+def test_replaced_file_is_not_trashed_until_the_upgrade_is_finished(tmp_path):
+    with MemoryCluster(tmp_path, level=LEVEL_PREVIOUS) as cluster, cluster.client() as client:
+        client.make_directory("/d")
+        replace_old_file(client)
+        assert (trashes_replaced(client), list(client.list_trash())) == (False, [])
+
+
+def test_stream_is_stored_through_a_link_to_a_directory(client):
+    client.symlink("d", "/link")
+    StreamUpload(client, "/link/small").store(iter([b"new"]), 3)
+    saved = StreamUpload(client, "/link/big").prepare("name", len(DATA))
+    StreamUpload(client, "/link/big").add(iter([DATA]), saved.inode, 0, len(DATA))
+    assert names(client) == ["big", "small"]
 
 
 def test_stream_needs_no_more_quota_than_its_size(client):

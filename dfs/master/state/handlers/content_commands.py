@@ -131,7 +131,9 @@ def put_file(
     """Create or replace a validated file. The directories that are created for an object are implicit."""
     existing_depth = len(resolved.chain)
     if command.trashes_replaced and resolved.node is not None and parts.trash_keep_ms:
-        parts.namespace.copy_to_trash(resolved, parts.clock_ms)
+        versioning = parts.keeper.settings(parts.versioned.governing(resolved.path))
+        if versioning.state is not m.VersioningState.ENABLED:
+            parts.namespace.copy_to_trash(resolved, parts.clock_ms)
     parts.namespace.put(resolved, file, parts.now_us)
     if command.root_depth is not None:
         mark_implicit(resolved.chain[existing_depth:])

@@ -86,7 +86,9 @@ class Files:
                 self.record_commit(replication, c.decode_command(command.entry)[1], reply)
             case m.CommitFile():
                 self._committed.add(command.call)
-                if command.trashes_replaced and command.path in model.contents and replication.parts.trash_keep_ms:
+                is_versioned = model.versions.settings(command.path).state is m.VersioningState.ENABLED
+                is_trashed = command.trashes_replaced and replication.parts.trash_keep_ms and not is_versioned
+                if is_trashed and command.path in model.contents:
                     model.contents[trash_path(replication.parts.trash.next_id - 1)] = model.contents[command.path]
                 model.contents[command.path] = self.puts.get(command.call, ())
             case m.WriteRange():
