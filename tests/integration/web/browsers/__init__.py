@@ -1,0 +1,1 @@
+"""Tests of the dashboard in both Chromium and Firefox, and over HTTPS behind nginx."""
