@@ -38,7 +38,7 @@ log = get_logger(__name__)
 
 
 class SavedDataLost(Exception):
-    """Another process has changed or removed the partial file, or its quota has filled up."""
+    """Another process has changed or removed the partial file."""
 
 
 class SavedUpload:
@@ -96,7 +96,7 @@ class SavedUpload:
             self.status = send(m.WriteRange(NO_CALL, self.path, offset, (), (), self.status.version))
         except errors.QuotaExceeded:
             self._remove()
-            raise SavedDataLost from None
+            raise
         except (errors.Conflict, errors.NotFound) as error:
             if is_expiry(error):
                 raise

@@ -17,7 +17,7 @@ from dfs.client.resume.saved_upload import SavedDataLost, SavedUpload
 from dfs.client.write.expiry import repeat_if_expired
 from dfs.client.write.pace import step_end_s
 from dfs.client.write.upload import StoredRange
-from dfs.errors import Conflict, DfsError, NotFound
+from dfs.errors import Conflict, DfsError, NotFound, QuotaExceeded
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus
 from dfs.system import presence
@@ -146,4 +146,8 @@ class _Attempt:
                 self._save(self._unsaved.pop(0))
 
     def _save(self, stored: StoredRange) -> None:
-        self._saved.save(stored.offset, partial(self._core.upload.finish, chunks=stored.chunks, holes=stored.holes))
+        send = partial(self._core.upload.finish, chunks=stored.chunks, holes=stored.holes)
+        try:
+            self._saved.save(stored.offset, send)
+        except QuotaExceeded:  # an ordinary put may still fit, because it frees the file that it replaces
+            raise SavedDataLost from None

@@ -67,8 +67,12 @@ async function sendRest(file, query, saved, signal, update) {
   let offset = saved?.size ?? 0;
   do {
     const end = offset + pieceSize;
-    update({ sent: offset, isFinishing: end >= file.size });
-    const onProgress = (count) => update({ sent: offset + count });
+    update({ sent: offset, stride: Infinity, isFinishing: end >= file.size });
+    let reported = 0;
+    const onProgress = (count) => {
+      update({ sent: offset + count, stride: count - reported });
+      reported = count;
+    };
     await put({ ...query, saved: saved?.inode ?? 0, offset }, file.slice(offset, end), onProgress, signal);
     offset = end;
   } while (offset < file.size);
@@ -76,7 +80,7 @@ async function sendRest(file, query, saved, signal, update) {
 
 /**
  * Store `upload.file` as `upload.path`, and resolve to null. Resolve to the existing file instead, unless that has the
- * version `upload.version`. `update` gets the changes of `sent`, `replaced`, `isReconnecting` and `isFinishing`,
+ * version `upload.version`. `update` gets the changes of `sent`, `stride`, `replaced`, `isReconnecting` and `isFinishing`,
  * which means that the request that stores the file is under way.
  */
 export async function send(upload, signal, update) {

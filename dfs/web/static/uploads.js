@@ -11,7 +11,6 @@ import { bar, button, card, link, prose } from "./widgets.js";
 
 const PARALLEL_MAX = 3;
 const ROWS_MAX = 20; // and as many again for the files that need an answer
-const UNSTOPPABLE_SIZE = 1024 * 1024; // the last bytes of a request can be in the network's buffers already
 const NEEDS_ANSWER = ["exists", "failed"];
 const ACTIVE = ["sending", "waiting"];
 
@@ -102,7 +101,8 @@ async function run(upload) {
     update(upload, { state: existing ? "exists" : "done", existing });
   } catch (error) {
     if (controller.signal.aborted) discard(upload);
-    update(upload, { state: controller.signal.aborted ? "cancelled" : "failed", message: error.message });
+    const message = error.name === "NotReadableError" ? "the local file has changed; choose it again" : error.message;
+    update(upload, { state: controller.signal.aborted ? "cancelled" : "failed", message });
   }
   sendingCount--;
   startNext();
@@ -115,8 +115,11 @@ function discard(upload) {
   discardSaved(upload, controller.signal);
 }
 
-/** A request that is about to be committed is left to finish, so that its row tells what has happened. */
-const isStoppable = ({ file, sent, isFinishing }) => !isFinishing || file.size - sent > UNSTOPPABLE_SIZE;
+/**
+ * A request that may be complete is left to finish, so that its row tells what has happened. The browser can be one
+ * report ahead of `sent`, and `stride` is the size of the last one.
+ */
+const isStoppable = ({ file, sent, stride, isFinishing }) => !isFinishing || file.size - sent > 2 * stride;
 
 function cancel(upload) {
   if (waiting.delete(upload)) update(upload, { state: "cancelled" });
@@ -167,9 +170,10 @@ function conflictBar(mayReplaceAt) {
     mayReplace && button("Replace all", forAll(replace), { class: "danger" }));
 }
 
-function progress({ file, sent, isReconnecting }) {
+function progress({ file, sent, isReconnecting, isUnwanted }) {
   const text = `${percent(sent, file.size)} of ${size(file.size)}`;
-  return [bar(file.size, [sent, "accent"]), isReconnecting ? `${text}. Waiting for the connection…` : text];
+  const note = isReconnecting ? ". Waiting for the connection…" : isUnwanted && ". It may be too late to cancel.";
+  return [bar(file.size, [sent, "accent"]), text, note];
 }
 
 function outcome({ path, file, replaced }) {
@@ -185,7 +189,7 @@ function describe(upload, mayReplace) {
   const cancelButton = button("Cancel", () => cancel(upload));
   switch (upload.state) {
     case "waiting": return ["Waiting", cancelButton];
-    case "sending": return [progress(upload), isStoppable(upload) && cancelButton];
+    case "sending": return [progress(upload), upload.sent < upload.file.size && !upload.isUnwanted && cancelButton];
     case "done": return [outcome(upload)];
     case "skipped": return [["Skipped", doubt && `. ${doubt}`]];
     case "cancelled": return [["Cancelled", doubt && `. ${doubt}`]];

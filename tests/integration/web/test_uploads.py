@@ -87,6 +87,21 @@ def test_cancel_all_stops_a_dropped_folder(files, client, home, tmp_path):
     files.shows("h2", f"{stored} of ")
 
 
+def test_cancel_all_stops_a_small_replacement_on_a_slow_link(files, client, home, tmp_path):
+    client.put(b"old", f"{home}/f")
+    choose(files, local_file(tmp_path, "f", DATA[:900_000]))
+    files.browser.set_network_conditions(latency=0, download_throughput=100 * MIB, upload_throughput=10_000)
+    try:
+        files.press("Replace")
+        files.shows("#uploads .sending")
+        wait_until(lambda: not files.texts("#uploads p")[0].startswith("0"), WAIT_S, "the upload is under way")
+        files.press("Cancel all")
+        files.shows("#uploads", "Cancelled")
+    finally:
+        files.browser.delete_network_conditions()
+    assert client.read_file(f"{home}/f")[1] == b"old"
+
+
 def test_chosen_folder_is_uploaded_with_its_subdirectories(files, client, home, tmp_path):
     (tmp_path / "tree" / "sub").mkdir(parents=True)
     local_file(tmp_path / "tree" / "sub", "f", b"inner")
@@ -157,6 +172,7 @@ def test_upload_sends_only_the_rest_after_a_cut(laptop, client, home, tmp_path):
     assert (names(client, home), client.read_file(f"{home}/big")[1]) == (["big"], DATA)
 
 
+@pytest.mark.full
 def test_upload_of_200_mib_survives_two_cuts_and_a_killed_dashboard(laptop, client, home, tmp_path):
     relay, content = laptop.relay, b"".join(DATA[shift:] + DATA[:shift] for shift in range(10))
     relay.cuts = [47 * MIB, 101 * MIB, 161 * MIB]
@@ -176,6 +192,7 @@ def test_upload_of_200_mib_survives_two_cuts_and_a_killed_dashboard(laptop, clie
     client.delete(f"{home}/big", skip_trash=True)
 
 
+@pytest.mark.full
 def test_request_that_the_browser_repeats_by_itself_costs_one_piece(laptop, client, home, tmp_path):
     laptop.relay.stays_cut = False
     laptop.relay.cuts = [laptop.relay.sent + 14 * MIB]
@@ -185,6 +202,7 @@ def test_request_that_the_browser_repeats_by_itself_costs_one_piece(laptop, clie
     assert (names(client, home), client.read_file(f"{home}/big")[1]) == (["big"], DATA)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("is_changed", [False, True])
 def test_file_that_is_chosen_again_continues_unless_it_has_changed(laptop, client, home, tmp_path, is_changed):
     source = local_file(tmp_path, "big", DATA)
@@ -206,6 +224,7 @@ def test_file_that_is_chosen_again_continues_unless_it_has_changed(laptop, clien
     assert (names(client, home), client.read_file(f"{home}/big")[1]) == (["big"], source.read_bytes())
 
 
+@pytest.mark.full
 def test_upload_whose_reply_is_lost_says_that_it_may_be_stored(laptop, client, home, tmp_path):
     laptop.relay.cut_reply = b'"name":"unanswered"'
     choose(laptop.page, local_file(tmp_path, "unanswered", b"x"))
@@ -215,6 +234,7 @@ def test_upload_whose_reply_is_lost_says_that_it_may_be_stored(laptop, client, h
     laptop.page.shows("#uploads .exists", "this upload may have stored it")
 
 
+@pytest.mark.full
 def test_cancelled_upload_leaves_nothing(laptop, client, home, tmp_path):
     laptop.relay.cuts = [laptop.relay.sent + 14 * MIB]
     choose(laptop.page, local_file(tmp_path, "big", DATA))

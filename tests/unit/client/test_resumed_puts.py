@@ -274,6 +274,16 @@ def test_stream_needs_no_more_quota_than_its_size(client):
         StreamUpload(client, "/d/more").prepare("name", len(DATA))
 
 
+def test_streams_that_fill_a_quota_together_get_its_error_and_leave_room_for_one(client):
+    client.quotas.set("/d", stored_size=2 * len(DATA))
+    other = StreamUpload(client, "/d/other").prepare("name", len(DATA))
+    saved = save(client, 9 * MIB)
+    with pytest.raises(QuotaExceeded):
+        StreamUpload(client, "/d/other").add(iter([DATA[: 9 * MIB]]), other.inode, 0, len(DATA))
+    finish(client, saved)
+    assert names(client) == ["big"]
+
+
 @pytest.mark.parametrize("rights", ["list,append", "list,write"])
 def test_key_that_cannot_save_still_uploads_a_stream(client, rights):
     with client.as_key(client.keys.create("drop", "/d", rights)) as user:
