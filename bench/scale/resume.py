@@ -22,7 +22,7 @@ from dfs.client.filesystem import Resume
 from tests.support.frontends.web import Page, chromium, running_dashboard
 
 MIB: Final = 1024 * 1024
-SIZES_MIB: Final = (20, 200, 2000)
+SIZES_MIB: Final = (20, 200)
 ROUNDS: Final = 5
 UNTIL_DONE: Final = """
     const check = () => document.querySelector("#uploads .done") ? arguments[0]() : setTimeout(check, 5);

@@ -13,9 +13,10 @@ from dfs import paths
 from dfs.client.core import core_of
 from dfs.client.namespace import NamespaceCalls
 from dfs.client.resume.saved_upload import SavedDataLost, SavedUpload
+from dfs.client.versioning.lookup import resolved
 from dfs.client.write.upload import NO_CALL, Commit
 from dfs.client.writer import DfsWriter
-from dfs.errors import Conflict, DfsError, NotADirectory, NotFound, is_out_of_space
+from dfs.errors import Conflict, DfsError, NotFound, QuotaExceeded, is_out_of_space
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus
 from dfs.rules.feature_level import LEVEL_SAFE_RESTORES
@@ -43,6 +44,7 @@ class StreamUpload:
     """
 
     def __init__(self, client: NamespaceCalls, path: str, version: int = 0) -> None:
+        self._client = client
         self._core = core_of(client)
         root_depth = None
         if version:
@@ -110,6 +112,8 @@ class StreamUpload:
         except SavedDataLost:
             raise Conflict(f"the saved part of {self._commit.path!r} was changed or removed; upload it again") from None
         except DfsError as error:
+            if isinstance(error, QuotaExceeded) and self._commit.version:  # it may fit if nothing is saved
+                raise Conflict(error.message) from None
             if is_out_of_space(error):
                 self._saved.discard()
             raise
@@ -126,8 +130,8 @@ class StreamUpload:
     def _check(self, size: int) -> None:
         """Refuse early. The chunks of an upload that only its commit refuses take space until they expire."""
         commit = self._commit
-        with suppress(NotADirectory):  # unlike the commit, the check does not follow a symbolic link to a directory
-            self._core.ask(m.CheckPut(commit.path, 0, max(0, size), commit.replication, version=commit.version), m.Done)
+        path = resolved(self._client, commit.path)  # unlike the commit, the check follows no symbolic link
+        self._core.ask(m.CheckPut(path, 0, max(0, size), commit.replication, version=commit.version), m.Done)
 
     def _write(self, pieces: Iterator[bytes], replication: int, commit: Commit) -> FileStatus:
         with DfsWriter(self._core.upload, commit, replication, mode="wb") as writer:

@@ -193,7 +193,7 @@ function describe(upload, mayReplace) {
     case "done": return [outcome(upload)];
     case "skipped": return [["Skipped", doubt && `. ${doubt}`]];
     case "cancelled": return [["Cancelled", doubt && `. ${doubt}`]];
-    case "failed": return [prose(upload.message), upload.file && button("Retry", () => enqueue(upload, upload.version))];
+    case "failed": return [[prose(upload.message), doubt && `. ${doubt}`], upload.file && button("Retry", () => enqueue(upload, upload.version))];
     case "exists": {
       const note = mayReplace ? noteOn(existing) : "Your key lacks the “write” right to replace it.";
       return [`Already exists (${size(existing.size)}, ${time(existing.mtime_ms)}). ${doubt && `${doubt} `}${note}`,

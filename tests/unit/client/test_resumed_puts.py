@@ -262,6 +262,18 @@ def test_stream_is_stored_through_a_link_to_a_directory(client):
     saved = StreamUpload(client, "/link/big").prepare("name", len(DATA))
     StreamUpload(client, "/link/big").add(iter([DATA]), saved.inode, 0, len(DATA))
     assert names(client) == ["big", "small"]
+    client.quotas.set("/d", stored_size=3 * len(DATA))
+    with pytest.raises(QuotaExceeded):
+        StreamUpload(client, "/link/more").prepare("name", len(DATA))
+
+
+def test_replacement_whose_saved_data_fills_the_quota_starts_again_without_saving(client):
+    version = client.put(DATA, "/d/big").version
+    saved = save(client, MIB, version)
+    client.quotas.set("/d", stored_size=3 * len(DATA))
+    with pytest.raises(Conflict, match="quota"):
+        finish(client, saved, version)
+    assert (prepare(client, version), names(client)) == (None, ["big"])
 
 
 def test_stream_needs_no_more_quota_than_its_size(client):
