@@ -144,6 +144,7 @@ def _pieces(call: Call) -> Iterator[bytes]:
     for piece in call.request.body:
         call.session.check_secret()
         yield piece
+    call.session.check_secret()
 
 
 def download(call: Call) -> Response:
