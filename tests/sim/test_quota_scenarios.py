@@ -187,6 +187,7 @@ async def test_a_lost_tail_is_saved_in_reserved_room(cluster):
     assert getattr(cluster.chunks.view(handle), "length", None) == 1000
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=str)
 def test_the_scenarios_detect_the_fault(mutation):
     with mutation.mutation.installed(), pytest.raises((AssertionError, DfsError, ExceptionGroup)):

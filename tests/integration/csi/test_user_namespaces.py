@@ -117,6 +117,7 @@ def test_a_mapped_read_only_volume_behaves_as_a_read_only_local_directory(driver
     assert differences(run("mapped", "operations", driver.publish(volume, "pod", readonly=True)), expected) == {}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("mode", ["host", "nested"])
 def test_other_pods_notice_no_difference_from_a_mount_that_cannot_be_mapped(driver, client, mode):
     """The earlier mount is also one that a new daemon takes over."""
