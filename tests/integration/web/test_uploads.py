@@ -2,7 +2,9 @@
 
 import os
 import random
+import signal
 from contextlib import ExitStack
+from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
@@ -128,6 +130,16 @@ class Laptop:
         wait_until(lambda: self.relay.is_cut, WAIT_S, "the connection is cut")
         self.page.shows("#uploads", "Waiting for the connection")
 
+    def kill_dashboard(self):
+        """Kill its worker too, which would otherwise save what it has received before it exits."""
+        pid = self.dashboard.process.pid
+        children = [
+            child for file in Path(f"/proc/{pid}/task").glob("*/children") for child in file.read_text().split()
+        ]
+        assert children
+        for each in (pid, *map(int, children)):
+            os.kill(each, signal.SIGKILL)
+
     def restart_dashboard(self):
         self.dashboard = self._stack.enter_context(running_dashboard(self._cluster))
         self.relay.target_port = urlsplit(self.dashboard.url).port
@@ -178,7 +190,7 @@ def test_upload_of_200_mib_survives_two_cuts_and_a_killed_dashboard(laptop, clie
     relay.cuts = [47 * MIB, 101 * MIB, 161 * MIB]
     choose(laptop.page, local_file(tmp_path, "big", content))
     laptop.wait_for_cut()
-    relay.before_cut = laptop.dashboard.process.kill
+    relay.before_cut = laptop.kill_dashboard
     relay.restore()
     laptop.wait_for_cut()
     relay.before_cut = lambda: None
