@@ -198,8 +198,8 @@ class DfsClient(NamespaceCalls):
 
         By default, an interrupted call leaves nothing behind. With `resume`, which needs a local file, it saves its
         progress beside `path` in steps of about 2%, and the next such call sends only what is missing. `resume="auto"`
-        saves only after eight seconds, as `dfs put` does, and so costs a fast upload nothing. `resumed`, if given, is
-        called instead of `progress` for the bytes that were saved before.
+        saves only after eight seconds, as `dfs put` does, so a shorter upload takes no extra steps. `resumed`, if
+        given, is called instead of `progress` for the bytes that were saved before.
         """
         check_replication(replication or 0)
         overwrite = overwrite or version > 0
