@@ -3,6 +3,7 @@
 import contextlib
 import gc
 import itertools
+import logging
 import math
 import os
 import shutil
@@ -219,3 +220,18 @@ def restored_umask() -> Iterator[None]:
     os.umask(before)
     yield
     os.umask(before)
+
+
+@pytest.fixture(autouse=True)
+def restored_logging() -> Iterator[None]:
+    """A daemon also configures the log of its process, and the log's thread must not write during a later test."""
+    root = logging.getLogger()
+    handlers = root.handlers[:]
+    level = root.level
+    yield
+    for handler in root.handlers:
+        handler.flush()
+    root.handlers = handlers
+    root.setLevel(level)
+    logging.raiseExceptions = True
+    logging.captureWarnings(capture=False)

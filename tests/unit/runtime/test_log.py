@@ -84,27 +84,12 @@ def test_message_of_another_library_becomes_an_event(lines: io.StringIO) -> None
     assert 'WARNING m1 master library_message logger=dfs.test_log text="hello a\\nb"' in lines.getvalue()
 
 
-@pytest.fixture
-def untouched_root() -> Iterator[None]:
-    root = logging.getLogger()
-    handlers, level, raising = root.handlers[:], root.level, logging.raiseExceptions
-    root.handlers = []
-    yield
-    for handler in root.handlers:
-        handler.close()
-    root.handlers, logging.raiseExceptions = handlers, raising
-    root.setLevel(level)
-    logging.captureWarnings(capture=False)
-
-
-@pytest.mark.usefixtures("untouched_root")
 def test_log_file_and_its_directory_are_created(tmp_path: Path) -> None:
     configure("chunk", "c1", "info", tmp_path / "logs" / "c1.log")
     get_logger("x").info("started", port=7421)
     assert "INFO c1 chunk started port=7421\n" in (tmp_path / "logs" / "c1.log").read_text()
 
 
-@pytest.mark.usefixtures("untouched_root")
 def test_environment_sets_the_default_log_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DFS_LOG_FILE", str(tmp_path / "c1.log"))
     configure("chunk", "c1", "info", None)
@@ -112,7 +97,6 @@ def test_environment_sets_the_default_log_file(tmp_path: Path, monkeypatch: pyte
     assert "started" in (tmp_path / "c1.log").read_text()
 
 
-@pytest.mark.usefixtures("untouched_root")
 def test_journal_lines_have_priority_prefixes(
     capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -126,7 +110,6 @@ def test_journal_lines_have_priority_prefixes(
     assert marks == ["<6>", "<4>", "<3>"]
 
 
-@pytest.mark.usefixtures("untouched_root")
 def test_without_a_file_lines_go_to_stderr(capsys: pytest.CaptureFixture[str]) -> None:
     configure("chunk", "c1", "warning", None)
     get_logger("x").info("whispered")
