@@ -617,7 +617,7 @@ class Namespace:
 
     def move_to_trash(self, resolved: ResolvedPath, now_us: int, now_ms: int) -> int:
         """Move the subtree at a path to the trash; return the ID of its entry."""
-        return self.add_to_trash(resolved.path, self.unlink(resolved, now_us), now_ms)
+        return self.add_to_trash(resolved.path, self.unlink(resolved, now_us), now_ms, resolved.chain)
 
     def copy_to_trash(self, resolved: ResolvedPath, now_ms: int) -> int:
         """Put a copy of the file at a path in the trash, with an inode of its own; return the ID of its entry."""
@@ -627,16 +627,16 @@ class Namespace:
         copy.link_count = 1
         return self.add_to_trash(resolved.path, copy, now_ms)
 
-    def add_to_trash(self, former_path: str, node: Node, now_ms: int) -> int:
-        """Put a node that has no name in the trash; return the ID of its entry."""
-        directories = self._directories_along(former_path, node) if self.has_former_directories else ()
+    def add_to_trash(self, former_path: str, node: Node, now_ms: int, chain: Sequence[Directory] = ()) -> int:
+        """Put a node that has no name in the trash; return the ID of its entry. Its `chain` saves a walk."""
+        directories = self._directories_along(former_path, node, chain) if self.has_former_directories else ()
         trash_id = self.trash.add(Trashed(former_path, node, now_ms, self.trash.directories.record(directories)))
         self._index_detached(trash_path(trash_id), node)
         return trash_id
 
-    def _directories_along(self, former_path: str, node: Node) -> list[Directory]:
+    def _directories_along(self, former_path: str, node: Node, chain: Sequence[Directory]) -> list[Directory]:
         """Return the directories from the root down to and including a deleted node, as far as they exist."""
-        found = [*(self._chains or {}).get(former_path.rpartition("/")[0], [self.root])]
+        found = list(chain or (self._chains or {}).get(former_path.rpartition("/")[0], [self.root]))
         for name in components(former_path)[len(found) - 1 : -1]:
             if not isinstance(child := found[-1].entries.get(name), Directory):
                 return found
