@@ -31,7 +31,7 @@ from dfs.errors import (
 )
 from dfs.mount import earlier_mounts, unsent
 from dfs.mount.access_key import options_for, pinned, unshared
-from dfs.mount.data.services import NO_PODS, Pods
+from dfs.mount.commit.services import NO_PODS, Pods
 from dfs.mount.device import (
     ROOT,
     UNMOUNT_WAIT_S,

@@ -9,13 +9,13 @@ from typing import Final
 
 from dfs.client.core.used_directories import keep_directory
 from dfs.errors import DfsError, InvalidArgument, NotFound
+from dfs.mount.buffers.authors import run_as_caller
+from dfs.mount.buffers.memory import Memory
 from dfs.mount.cache.eviction import Evictor
 from dfs.mount.cache.nodes import Node, Nodes
-from dfs.mount.changes.authors import run_as_caller
+from dfs.mount.commit.services import NO_PODS, Pods
 from dfs.mount.data.content import Content
-from dfs.mount.data.memory import Memory
 from dfs.mount.data.object_metadata import ObjectMetadata
-from dfs.mount.data.services import NO_PODS, Pods
 from dfs.mount.feed import ChangeFeed
 from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.inode_sizes import InodeSizes

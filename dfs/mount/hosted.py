@@ -17,8 +17,8 @@ from typing import NamedTuple
 
 from dfs.client import ClusterAccess
 from dfs.mount import earlier_mounts, succession, unsent
+from dfs.mount.commit.services import Pods
 from dfs.mount.daemon import new_supervisor
-from dfs.mount.data.services import Pods
 from dfs.mount.device import is_connected
 from dfs.mount.handover.saved import MOUNTED, SavedState, copies_directory
 from dfs.mount.remote.client import MountClient

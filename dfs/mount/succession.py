@@ -21,7 +21,7 @@ from typing import Final
 
 from dfs.client import DfsClient
 from dfs.errors import Conflict, FileLocked, ReadOnly
-from dfs.mount.data.services import Pods
+from dfs.mount.commit.services import Pods
 from dfs.mount.handover.saved import SavedState
 from dfs.mount.remote.client import MountClient
 from dfs.mount.status import GONE

@@ -21,7 +21,7 @@ from typing import Final, NoReturn
 
 from dfs.errors import DfsError
 from dfs.mount.access_key import pinned
-from dfs.mount.data.services import NO_PODS
+from dfs.mount.commit.services import NO_PODS
 from dfs.mount.earlier_mounts import sender_log
 from dfs.mount.filesystem import Filesystem
 from dfs.mount.handover.saved import SavedState

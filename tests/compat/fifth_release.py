@@ -335,7 +335,7 @@ def _fail_commits(mount: Server, client: DfsClient) -> None:
     refusal = m.ErrorReply.of(errors.QuotaExceeded("full")), False
     with (
         mock.patch.object(mount.client.tap, "send", return_value=refusal),
-        mock.patch("dfs.mount.data.copies.save_local_copy", return_value=False),
+        mock.patch("dfs.mount.commit.copies.save_local_copy", return_value=False),
     ):
         for name, (_, handle) in files.items():
             mount.write(handle, WRITTEN, len(b"first") if name == "partial" else 0)

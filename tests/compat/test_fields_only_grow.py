@@ -32,8 +32,8 @@ PACKAGES = {  # package -> its prefix in the list
     "chunk": "chunk",
     "mount.handover.state": "mount",  # the handover state that a mount daemon leaves for its successor
     "mount.handover.records": "mount",
-    "mount.truncation.layout": "mount",
-    "mount.data.copies": "mount",
+    "mount.layout": "mount",
+    "mount.commit.copies": "mount",
     "mount.write_back": "mount",
     "csi.channel": "csi",  # a new mount service takes over from that of an earlier release
     "csi.state": "csi",

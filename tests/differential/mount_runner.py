@@ -21,7 +21,7 @@ from typing import Any
 from dfs import paths
 from dfs.client import DfsClient
 from dfs.errors import DeadlineExceeded
-from dfs.mount.changes.commit_plan import GAP_SIZE_MAX
+from dfs.mount.commit.commit_plan import GAP_SIZE_MAX
 from dfs.testing.cluster import wait_until
 from tests.differential.differences import intended
 from tests.differential.mount_faults import WRITE_BACK, FaultyMount

@@ -67,7 +67,7 @@ class History:
         client = self.server.client
         client.set_attributes = failing(client.set_attributes)
         for name in CHANGES:
-            setattr(client.committer, name, failing(getattr(client.committer, name)))
+            setattr(self.server.committer, name, failing(getattr(self.server.committer, name)))
 
     def end(self) -> None:
         self.failing = 0.0

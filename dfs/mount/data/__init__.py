@@ -1,1 +1,1 @@
-"""The content of open files: reads, dirty data and commits."""
+"""The content of open files, as programs read and change it."""

@@ -1,6 +1,6 @@
 """The content of an open file. All handles of an inode share one `Content`, so each reads what the others wrote.
 
-It joins the file's layers (dfs.mount.data.layers), its reader and its commits. A file that is only read has no
+It joins the file's layers (dfs.mount.buffers.layers), its reader and its commits. A file that is only read has no
 `Commit` and no journal. Names do not appear here: a renamed or deleted file is read and committed like any other. The
 invariants:
 
@@ -14,7 +14,7 @@ invariants:
 4. Each change is in the handover state before its request is answered.
 5. The base never passes from a revision that a restore has lost to one of the restored state. The content becomes
    *stale* instead: its handles fail, and later opens get a new `Content`.
-6. A change of access is never queued (dfs.mount.changes.access).
+6. A change of access is never queued (dfs.mount.commit.access).
 """
 
 import time
@@ -27,22 +27,22 @@ from msgspec import structs
 
 from dfs.client.read.open_file import DfsFile, inline_bytes
 from dfs.errors import Conflict, DfsError, DiskFull, LimitExceeded, NoAttribute, NotEnoughServers, QuotaExceeded
+from dfs.mount.buffers.append_buffer import ANY_THREAD
+from dfs.mount.buffers.authors import current_uid
+from dfs.mount.buffers.dirty_ranges import DirtyRanges
+from dfs.mount.buffers.layers import Layers
 from dfs.mount.cache.freshness import NEVER, is_end_current
 from dfs.mount.cache.nodes import Node
-from dfs.mount.changes.access import exposes_nothing, is_redundant, may_join_commit, sets_access
-from dfs.mount.changes.authors import current_uid
-from dfs.mount.changes.dirty_ranges import DirtyRanges
-from dfs.mount.data.append_buffer import ANY_THREAD
-from dfs.mount.data.commit import Commit, Savepoint, State, send_attributes
-from dfs.mount.data.layers import Layers
+from dfs.mount.commit.access import exposes_nothing, is_redundant, may_join_commit, sets_access
+from dfs.mount.commit.file_commit import Commit, Savepoint, State, send_attributes
+from dfs.mount.commit.lost_revisions import is_distant
+from dfs.mount.commit.services import Services
 from dfs.mount.data.reader import Reader
-from dfs.mount.data.services import Services
 from dfs.mount.handover.state import APPENDED, RecoveredFile
+from dfs.mount.layout import Layout
 from dfs.mount.remote.client import status_of
 from dfs.mount.remote.fencing import UNKNOWN, Scope, Sessions
-from dfs.mount.remote.lost_revisions import is_distant
 from dfs.mount.status import GONE, NO_REVISION, GrowingStatus, Revision, is_set_back, revision_of
-from dfs.mount.truncation.layout import Layout
 from dfs.net.attributes import CAPABILITY, SET_IDS
 from dfs.net.parts import SIZE_TOTAL_MAX, FileStatus, NewAttributes
 from dfs.runtime.log import get_logger

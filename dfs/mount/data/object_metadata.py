@@ -20,7 +20,7 @@ from dfs.client.object_metadata.record import Metadata
 from dfs.errors import AlreadyExists, Conflict, DfsError, NoAttribute, NotFound
 from dfs.mount.cache.freshness import NEVER
 from dfs.mount.cache.nodes import Node, Nodes
-from dfs.mount.data.commit import send_attributes
+from dfs.mount.commit.file_commit import send_attributes
 from dfs.mount.data.content import Content
 from dfs.mount.handover.calls import CallJournal
 from dfs.mount.remote.client import MountClient

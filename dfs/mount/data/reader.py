@@ -7,9 +7,9 @@ from typing import Final, Protocol
 
 from dfs.client.read.open_file import DfsFile
 from dfs.errors import Conflict
-from dfs.mount.changes.commit_plan import CONFLICTS_MAX
-from dfs.mount.changes.dirty_ranges import Range
-from dfs.mount.data.memory import Block, Memory
+from dfs.mount.buffers.dirty_ranges import Range
+from dfs.mount.buffers.memory import Block, Memory
+from dfs.mount.commit.commit_plan import CONFLICTS_MAX
 from dfs.mount.remote.client import skip_run, status_of
 from dfs.mount.status import GrowingStatus, revision_of
 from dfs.net.parts import FileStatus

@@ -7,19 +7,19 @@ import time
 from typing import Final
 
 from dfs import errors
+from dfs.mount.buffers.layers import NOTHING_NEW
 from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.data.content import Content
-from dfs.mount.data.layers import NOTHING_NEW
 from dfs.mount.data.page_cache import note_direct_write
 from dfs.mount.fuse import protocol as k
 from dfs.mount.handlers.names import Handler, Names, os_error
 from dfs.mount.handlers.open_files import OpenFile, OpenFiles
 from dfs.mount.handover.state import HandoverState
+from dfs.mount.layout import Layout
 from dfs.mount.remote.client import MountClient
 from dfs.mount.remote.drafts import drafting
 from dfs.mount.remote.fencing import session_of
 from dfs.mount.status import revision_of, with_mtime
-from dfs.mount.truncation.layout import Layout
 from dfs.net.parts import FileStatus
 
 READS_MAX: Final = 5  # attempts to read the end of a file that keeps growing
@@ -206,7 +206,7 @@ class FileIo:
             if (zeroed := min(length, content.size - offset)) > 0:
                 asked_s = time.monotonic()
                 with drafting(file.draft.for_write(asked_s)):
-                    status = self._client.committer.free_range(file.node.path, content.status, offset, zeroed)
+                    status = self._files.committer.free_range(file.node.path, content.status, offset, zeroed)
                 self._changed(content, status, asked_s)
         if not mode & KEEP_SIZE and offset + length > content.size:
             content.truncate(offset + length, draft=file.draft.for_write(time.monotonic()))
@@ -256,7 +256,7 @@ class FileIo:
         if status.size != target_offset + size and revision_of(self._names.status(source.node)) == revision:
             # Concat is unconditional, and another client has moved the end of the target.
             with contextlib.suppress(errors.Conflict):
-                self._client.committer.truncate_revision(target.node.path, status, max(0, status.size - size))
+                self._files.committer.truncate_revision(target.node.path, status, max(0, status.size - size))
             raise os_error(errno.EOPNOTSUPP)
         self._changed(target.content, status, asked_s)
         if status.size <= target_offset:

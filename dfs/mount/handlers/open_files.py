@@ -16,19 +16,20 @@ from msgspec import structs
 
 from dfs import errors, paths
 from dfs.client.read.open_file import DfsFile
+from dfs.mount.buffers.memory import Memory
 from dfs.mount.cache.freshness import NEVER, may_keep_pages, may_open_at
 from dfs.mount.cache.kernel_size import RACE_S
 from dfs.mount.cache.nodes import Node, Nodes
-from dfs.mount.data.abandoned import AbandonedFiles
-from dfs.mount.data.appenders import Appenders
-from dfs.mount.data.commit import send_attributes
+from dfs.mount.commit.abandoned import AbandonedFiles
+from dfs.mount.commit.appenders import Appenders
+from dfs.mount.commit.committer import Committer
+from dfs.mount.commit.copies import Copies
+from dfs.mount.commit.file_commit import send_attributes
+from dfs.mount.commit.refusals import Refusals
+from dfs.mount.commit.services import Pods, Services
 from dfs.mount.data.content import Content
-from dfs.mount.data.copies import Copies
-from dfs.mount.data.memory import Memory
 from dfs.mount.data.page_cache import PageFollower
 from dfs.mount.data.prefetch import Prefetcher
-from dfs.mount.data.refusals import Refusals
-from dfs.mount.data.services import Pods, Services
 from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.credentials import (
     CAP_FSETID,
@@ -43,11 +44,11 @@ from dfs.mount.handlers.names import DEVICES, PERMISSIONS, TRACKED_VALID_S, Hand
 from dfs.mount.handover.calls import COMMIT
 from dfs.mount.handover.records import Record
 from dfs.mount.handover.state import HandleNote, HandoverState, RecoveredFile
+from dfs.mount.layout import Layout
 from dfs.mount.remote.client import MountClient, status_of
 from dfs.mount.remote.drafts import Draft
 from dfs.mount.remote.fencing import Protects, Scope, session_of
 from dfs.mount.status import GONE, NO_REVISION, GrowingStatus, Revision, revision_of
-from dfs.mount.truncation.layout import Layout
 from dfs.net.messages import KeyRights
 from dfs.net.parts import DEVICE_XATTR, PORTABLE_XATTR, FileStatus, NewAttributes
 
@@ -158,11 +159,13 @@ class OpenFiles:
         self._background = ThreadPoolExecutor(COMMITTERS, "dfs-mount-commit")
         self._appenders = Appenders(client, chunk_size)
         self.abandoned = AbandonedFiles(handover, nodes)
-        self.copies = Copies(client, nodes, handover, memory, chunk_size)
+        self.committer = Committer(client)
+        self.copies = Copies(client, self.committer, nodes, handover, memory, chunk_size)
         self.refusals = Refusals(client, memory, self._retry)
         self._pages = PageFollower(nodes.freshness, notify)
         self._services = Services(
             client,
+            self.committer,
             nodes,
             handover,
             memory,

@@ -10,7 +10,7 @@ from typing import Final
 
 from dfs import paths
 from dfs.mount import device
-from dfs.mount.changes.dirty_ranges import DirtyRanges
+from dfs.mount.buffers.dirty_ranges import DirtyRanges
 from dfs.mount.handover.saved import copies_directory, sync_parents
 from dfs.runtime.log import get_logger
 

@@ -15,11 +15,11 @@ import msgspec
 
 from dfs.client.rpc.cluster_identity import ClusterIdentity
 from dfs.mount.access_key import OwnerMap
-from dfs.mount.changes.dirty_ranges import RUN_OVERHEAD, DirtyRanges
+from dfs.mount.buffers.dirty_ranges import RUN_OVERHEAD, DirtyRanges
 from dfs.mount.fuse import protocol as k
 from dfs.mount.handover.calls import COMMIT, CallJournal
 from dfs.mount.handover.records import Record, Records, make_memory
-from dfs.mount.truncation.layout import Layout
+from dfs.mount.layout import Layout
 from dfs.net.grants import KeyGrant
 from dfs.net.lock_ranges import Lock, LockKey
 from dfs.net.messages import Delegation
@@ -53,7 +53,7 @@ REJECTIONS: Final = 28  # the deferred changes that the masters have rejected
 DEVICE_NUMBER: Final = 29  # of the mounted file system
 CLUSTER_IDENTITY: Final = 30  # as in `GetMasterStatusReply`
 ABANDONED_FILE: Final = 31  # the key is its inode; extra: the request that has reported it
-WAITING_COPY: Final = 32  # data that neither the trash nor the local disk has taken (dfs.mount.data.copies)
+WAITING_COPY: Final = 32  # data that neither the trash nor the local disk has taken (dfs.mount.commit.copies)
 STALE_PATH: Final = 33  # a refusal of the thread `key` (dfs.mount.handlers.stale_paths); extra: the node
 _CHANGES: Final = (WRITTEN, CUT, WHOLE, APPENDED, SENDING)
 
@@ -173,7 +173,7 @@ class FileState(msgspec.Struct, array_like=True):
 
 
 class RecoveredFile(NamedTuple):
-    """An open file as the previous daemon left it. See `dfs.mount.data.layers`."""
+    """An open file as the previous daemon left it. See `dfs.mount.buffers.layers`."""
 
     state: FileState
     frozen: DirtyRanges | None

@@ -1,1 +1,1 @@
-"""The cluster's side of a mount: its requests, commits, leases and lock delegations."""
+"""The cluster's side of a mount: its requests, leases and lock delegations."""

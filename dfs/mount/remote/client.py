@@ -18,12 +18,10 @@ from dfs.client.read.download import is_hole
 from dfs.client.read.open_file import DfsFile, extent_at, sealed_size_of
 from dfs.client.rpc.cluster_identity import ClusterIdentity
 from dfs.client.rpc.interceptors import Interceptor
+from dfs.mount.buffers.authors import CallerUid
 from dfs.mount.cache.directory_ctimes import DirectoryCtimes
-from dfs.mount.changes.authors import CallerUid
-from dfs.mount.changes.commit_plan import changed_spans
-from dfs.mount.changes.dirty_ranges import DirtyRanges
 from dfs.mount.handover.calls import CallJournal
-from dfs.mount.remote.committer import Committer
+from dfs.mount.layout import Layout, layout_of
 from dfs.mount.remote.ctime_requests import CtimeRequests
 from dfs.mount.remote.delegation_calls import DelegationCalls, FencingObserver, FencingToken
 from dfs.mount.remote.drafts import DraftSecret
@@ -31,7 +29,6 @@ from dfs.mount.remote.fencing import current_change
 from dfs.mount.remote.full_cluster import FullCluster
 from dfs.mount.remote.outages import OutageWaits, Resends
 from dfs.mount.status import GONE, growing
-from dfs.mount.truncation.layout import Layout, layout_of
 from dfs.mount.write_back.router import Router
 from dfs.net import messages as m
 from dfs.net.blocking.channel import expect
@@ -96,7 +93,7 @@ class MountClient:
         interceptors: Sequence[Interceptor] = (),
         identity: ClusterIdentity | None = None,
     ) -> None:
-        self.access, self._journal = access, journal
+        self.access, self.journal = access, journal
         self.ctimes = DirectoryCtimes()
         self.waits = OutageWaits(timeout_s)
         self.write_back = Router(timeout_s, lambda: not self.delegations.fence(), _current_change, self.ctimes.observe)
@@ -133,7 +130,6 @@ class MountClient:
         self.make_directory, self.remove_directory = names.make_directory, names.remove_directory
         self.stored_time_ns = names.stored_time_ns
         self.rename, self.set_attributes = names.rename, names.set_attributes
-        self.committer = Committer(core, journal, self.write_back, self.lookup, self.set_attributes)
 
     def __enter__(self) -> Self:
         return self
@@ -206,10 +202,6 @@ class MountClient:
         """Return at most `size` bytes from the start of the current revision of a file."""
         with self.open_range(path, range(size)) as file:
             return self.waits.repeat(file.read_at, 0, size)
-
-    def reader_after(self, reader: DfsFile, path: str, changes: DirtyRanges, status: FileStatus) -> DfsFile:
-        """Return a reader of the revision that committing `changes` made of the revision of `reader`. No I/O."""
-        return self.core.download.successor(reader, path, status, changed_spans(changes))
 
     def changes_since(
         self, feed: int, after: int, wait_ms: int, timeout_s: float, watch: int = 0

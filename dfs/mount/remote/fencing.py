@@ -24,7 +24,7 @@ from typing import Final
 import msgspec
 
 from dfs.client.calls.locks import HolderListener, LockHolder, OwnerKey, owner_key
-from dfs.mount.changes.authors import Author, current_uid
+from dfs.mount.buffers.authors import Author, current_uid
 from dfs.mount.handover.state import HandoverState, HeldLocksNote
 from dfs.net.lock_ranges import Lock, LockKey, with_lock, without_range
 from dfs.net.messages import ANY_SESSION

@@ -20,8 +20,8 @@ from msgspec.structs import replace
 from dfs import errors, paths
 from dfs.client.rpc.interceptors import Ask, Interceptor, Mutate
 from dfs.client.write.upload import NO_CALL
+from dfs.mount.buffers.authors import current_uid
 from dfs.mount.cache.nodes import Node, Nodes
-from dfs.mount.changes.authors import current_uid
 from dfs.mount.handover.calls import CallJournal
 from dfs.mount.write_back.activity import Activity
 from dfs.mount.write_back.delegate import Delegate

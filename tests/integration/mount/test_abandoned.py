@@ -95,7 +95,7 @@ def test_the_changes_of_a_deleted_file_are_not_reported(failed):
 
 @pytest.mark.parametrize("failed", [[range(0, 60 * 70_000, 70_000)]], indirect=True)
 def test_changes_that_exceed_one_call_reach_the_trash(failed, other, monkeypatch):
-    monkeypatch.setattr("dfs.mount.changes.commit_plan.HOLES_MAX", 2)
+    monkeypatch.setattr("dfs.mount.commit.commit_plan.HOLES_MAX", 2)
     monkeypatch.setattr(m, "COMMIT_CHUNKS_MAX", 100)
     failed.lose_version()
     (saved,) = (entry.path for entry in other.list_trash() if entry.path.startswith(f"{failed.path}.lost-"))
@@ -113,11 +113,11 @@ def test_a_retry_does_not_take_a_later_version_for_its_own(
     def fail(*_):
         raise error("no room")
 
-    monkeypatch.setattr("dfs.mount.data.commit.COMMIT_AFTER_S", 3600)
+    monkeypatch.setattr("dfs.mount.commit.file_commit.COMMIT_AFTER_S", 3600)
     server = begin(cluster)
     other.put(b"old", path := f"/{next(_names)}")
     with monkeypatch.context() as patch:
-        patch.setattr(server.client.committer, "apply", fail)
+        patch.setattr(server.committer, "apply", fail)
         for _ in range(attempts):
             handle = int.from_bytes(server.ask(k.Open(os.O_WRONLY | os.O_TRUNC), server.node(path[1:]))[:8], "little")
             server.write(handle, b"a long draft")
@@ -142,7 +142,7 @@ def test_a_rewrite_yields_to_a_later_version_after_any_number_of_commits(
     def open_(flags):
         return int.from_bytes(server.ask(k.Open(flags), server.node(name))[:8], "little")
 
-    monkeypatch.setattr("dfs.mount.data.commit.COMMIT_AFTER_S", 3600)
+    monkeypatch.setattr("dfs.mount.commit.file_commit.COMMIT_AFTER_S", 3600)
     server, name = begin(cluster), next(_names)
     if start == "created":
         _, handle = server.create(name)
@@ -161,7 +161,7 @@ def test_a_rewrite_yields_to_a_later_version_after_any_number_of_commits(
         server.ask(k.Fsync(handle))
     server.write(handle, b"tail", 5 * commits + hole_size)
     with monkeypatch.context() as patch:
-        patch.setattr(server.client.committer, "apply", refuse)
+        patch.setattr(server.committer, "apply", refuse)
         server.ask(k.Release(handle))
     other.put(b"the later version", f"/{name}", overwrite=True)
     server = server.successor() if is_restarted else server
@@ -239,8 +239,8 @@ def test_a_truncation_after_a_lost_reply_needs_no_room_for_later_writes(failed, 
     def apply_if_small(path, changes, chunk_size):
         return refuse() if changes.ranges.size > 9 else apply(path, changes, chunk_size)
 
-    handle, apply = close_without_reply(failed, is_released=False), failed.server.client.committer.apply
-    monkeypatch.setattr(failed.server.client.committer, "apply", apply_if_small)
+    handle, apply = close_without_reply(failed, is_released=False), failed.server.committer.apply
+    monkeypatch.setattr(failed.server.committer, "apply", apply_if_small)
     failed.server.write(handle, b"too much", 9)
     other.put(b"", failed.path, overwrite=True)
     failed.server.ask(resize(handle, 2), failed.node)
@@ -291,14 +291,14 @@ def test_a_retry_continues_from_its_partial_commit(failed, other, monkeypatch, o
             other.write_at(failed.path, 20, b"other")
             expected[20:25] = b"other"
 
-    monkeypatch.setattr("dfs.mount.changes.commit_plan.HOLES_MAX", 1)
+    monkeypatch.setattr("dfs.mount.commit.commit_plan.HOLES_MAX", 1)
     failed.warning()
     handle, expected = failed.open(os.O_WRONLY | os.O_TRUNC), bytearray(99_999).join([b"x"] * 4)
     for number in range(4):
         failed.server.write(handle, b"x", number * 100_000)
     write_other("before")
     with monkeypatch.context() as patch:
-        patch.setattr(failed.server.client.committer, "_write_ranges", refuse)
+        patch.setattr(failed.server.committer, "_write_ranges", refuse)
         with pytest.raises(errors.QuotaExceeded):
             failed.server.ask(k.Fsync(handle))
     write_other("after")
@@ -310,14 +310,14 @@ def test_a_retry_continues_from_its_partial_commit(failed, other, monkeypatch, o
 
 
 def test_a_partial_commit_can_be_truncated_after_a_crash_at_any_step(cluster, other, monkeypatch):
-    monkeypatch.setattr("dfs.mount.changes.commit_plan.HOLES_MAX", 1)
+    monkeypatch.setattr("dfs.mount.commit.commit_plan.HOLES_MAX", 1)
     for step in count(1):
         server, has_died = begin(cluster), False
         other.put(b"old", path := f"/{next(_names)}")
         handle = int.from_bytes(server.ask(k.Open(os.O_RDWR | os.O_TRUNC), node := server.node(path[1:]))[:8], "little")
         for number in range(4):
             server.write(handle, b"x", number * 100_000)
-        monkeypatch.setattr(server.client.committer, "_write_ranges", refuse)
+        monkeypatch.setattr(server.committer, "_write_ranges", refuse)
         with suppress(errors.QuotaExceeded):
             has_died = server.dies(monkeypatch, step, k.Fsync(handle))
         server = server.successor()
@@ -332,7 +332,7 @@ def test_a_partial_commit_can_be_truncated_after_a_crash_at_any_step(cluster, ot
 def test_a_failed_close_yields_although_the_daemon_restarts_before_its_release(failed, monkeypatch):
     failed.open()
     failed.server.write(handle := failed.open(os.O_WRONLY), b"DRAFT")
-    monkeypatch.setattr(failed.server.client.committer, "apply", refuse)
+    monkeypatch.setattr(failed.server.committer, "apply", refuse)
     with pytest.raises(errors.QuotaExceeded):
         failed.server.ask(k.Flush(handle))
     failed.server = failed.server.successor()
@@ -345,7 +345,7 @@ def test_failed_data_never_shows_the_second_of_its_queued_mtime(failed):
     (content,) = failed.server.filesystem._contents.values()
     second = content.dirty_status().mtime_us // 1_000_000
     content.set_attributes(NewAttributes(mtime_us=second * 1_000_000))
-    failed.monkeypatch.setattr(failed.server.client.committer, "apply", refuse)
+    failed.monkeypatch.setattr(failed.server.committer, "apply", refuse)
     with pytest.raises(errors.QuotaExceeded):
         content.commit()
     assert content.dirty_status().mtime_us // 1_000_000 != second

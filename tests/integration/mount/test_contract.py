@@ -19,7 +19,7 @@ each_seed = pytest.mark.parametrize("seed", sampled(seeds(90), seeds(10)))
 
 @pytest.fixture
 def history(cluster, other, monkeypatch, seed):
-    monkeypatch.setattr("dfs.mount.data.commit.COMMIT_AFTER_S", NEVER_S)
+    monkeypatch.setattr("dfs.mount.commit.file_commit.COMMIT_AFTER_S", NEVER_S)
     with closing(History(cluster, other, seed)) as made:
         yield made
 

@@ -17,7 +17,7 @@ from dfs.client.appender import Appender
 from dfs.client.read.open_file import DfsFile
 from dfs.client.write.upload import Upload
 from dfs.mount import device
-from dfs.mount.changes.commit_plan import Rules
+from dfs.mount.commit.commit_plan import Rules
 from dfs.mount.device import STORED, UNSTORED
 from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.error_numbers import error_number
@@ -48,7 +48,7 @@ def eventually(machine, condition, what):
 @pytest.mark.guarantee("A mount keeps the data of a failed commit")
 def test_data_is_kept_and_retried_although_close_has_reported_the_error(here, monkeypatch):
     """The close may be that of an exiting process, which cannot see its result."""
-    monkeypatch.setattr("dfs.mount.data.commit.COMMIT_AFTER_S", 0.0)
+    monkeypatch.setattr("dfs.mount.commit.file_commit.COMMIT_AFTER_S", 0.0)
     node, handle, _ = over_quota(here, "kept")
     here.write(handle, b"result")
     with pytest.raises(errors.QuotaExceeded):
@@ -143,8 +143,8 @@ def test_a_late_commit_yields_to_the_next_holder_of_a_lock_file(cluster, there, 
         return change(build, *arguments)
 
     with monkeypatch.context() as patch:
-        patch.setattr("dfs.mount.remote.committer.rules_for", lambda _changes: Rules(0))
-        patch.setattr("dfs.mount.changes.commit_plan.KEPT_EXTENTS_MAX", 0)
+        patch.setattr("dfs.mount.commit.committer.rules_for", lambda _changes: Rules(0))
+        patch.setattr("dfs.mount.commit.commit_plan.KEPT_EXTENTS_MAX", 0)
         patch.setattr(daemon.client.tap, "change", refuse_later_writes)
         daemon.ask(k.Release(handle))
     assert m.WriteRange in sent
@@ -210,7 +210,7 @@ def test_an_unmount_is_refused_while_the_key_cannot_commit(here, monkeypatch):
 
 @pytest.mark.parametrize("is_stored", [False, True])
 def test_a_log_record_with_an_unknown_outcome_is_appended_exactly_once(here, monkeypatch, is_stored):
-    monkeypatch.setattr("dfs.mount.data.appenders.EXTENTS_MIN", 1)
+    monkeypatch.setattr("dfs.mount.commit.appenders.EXTENTS_MIN", 1)
     name, append = f"doubtful-{is_stored}", Appender.append
     handle = here.open(here.put(name, b"first\n"), os.O_WRONLY | os.O_APPEND)
 
@@ -284,7 +284,7 @@ def test_deleting_a_file_frees_the_data_that_could_not_be_committed(here):
 
 @pytest.mark.guarantee("A mount keeps the data of a failed commit")
 def test_data_that_cannot_be_committed_does_not_exceed_the_memory_bound(cluster, monkeypatch):
-    monkeypatch.setattr("dfs.mount.data.memory.OVERDRAFT_SIZE", 30_000)
+    monkeypatch.setattr("dfs.mount.buffers.memory.OVERDRAFT_SIZE", 30_000)
     machine, refused = Machine(cluster, memory_size=20_000), []
     try:
         for number in range(8):
@@ -306,7 +306,7 @@ def test_data_that_cannot_be_committed_does_not_exceed_the_memory_bound(cluster,
 
 @pytest.mark.parametrize("first_size", [PART, PART - 48], ids=["aligned", "unaligned"])
 def test_the_parts_of_a_large_append_are_committed_together(here, there, monkeypatch, first_size):
-    monkeypatch.setattr("dfs.mount.data.append_buffer.PART_WAIT_S", 60.0)
+    monkeypatch.setattr("dfs.mount.buffers.append_buffer.PART_WAIT_S", 60.0)
     name = f"log-{first_size}"
     handle = here.open(here.put(name, b""), os.O_WRONLY | os.O_APPEND)
     here.write(handle, b"short\n")
@@ -324,11 +324,11 @@ def test_the_parts_of_a_large_append_are_committed_together(here, there, monkeyp
 
 def test_an_append_that_ends_with_a_full_part_is_committed(here, monkeypatch):
     handle = here.open(here.put("full", b""), os.O_WRONLY | os.O_APPEND)
-    monkeypatch.setattr("dfs.mount.data.append_buffer.PART_WAIT_S", 3600.0)
+    monkeypatch.setattr("dfs.mount.buffers.append_buffer.PART_WAIT_S", 3600.0)
     here.write(handle, bytes(PART))
     here.ask(k.Fsync(handle))  # by the same thread, so the write has ended
     assert here.client.lookup("/full").size == PART
-    monkeypatch.setattr("dfs.mount.data.append_buffer.PART_WAIT_S", 0.01)
+    monkeypatch.setattr("dfs.mount.buffers.append_buffer.PART_WAIT_S", 0.01)
     here.write(handle, bytes(PART))
     here.ask(k.GetXattr(STORED, 128))
     assert here.client.lookup("/full").size == 2 * PART
@@ -336,14 +336,14 @@ def test_an_append_that_ends_with_a_full_part_is_committed(here, monkeypatch):
 
 def test_a_chmod_does_not_wait_for_more_of_its_own_threads_append(here, monkeypatch):
     handle = here.open(node := here.put("full-then-mode", b""), os.O_WRONLY | os.O_APPEND)
-    monkeypatch.setattr("dfs.mount.data.append_buffer.PART_WAIT_S", 3600.0)
+    monkeypatch.setattr("dfs.mount.buffers.append_buffer.PART_WAIT_S", 3600.0)
     here.write(handle, bytes(PART))
     here.ask(k.SetAttributes(k.SET_MODE, 0, 0, 0, 0, 0o600, 0, 0), node)
     assert here.client.lookup("/full-then-mode").size == PART
 
 
 def test_a_stream_of_full_parts_is_committed_in_bounded_pieces(here, monkeypatch):
-    monkeypatch.setattr("dfs.mount.data.append_buffer.WHOLE_SIZE_MAX", 2 * PART)
+    monkeypatch.setattr("dfs.mount.buffers.append_buffer.WHOLE_SIZE_MAX", 2 * PART)
     handle = here.open(here.put("stream", b""), os.O_WRONLY | os.O_APPEND)
     for _ in range(3):
         here.write(handle, bytes(PART))

@@ -32,7 +32,7 @@ _names = (f"file-{number}" for number in count())
 
 @pytest.fixture(autouse=True)
 def no_background_commits(monkeypatch):
-    monkeypatch.setattr("dfs.mount.data.commit.COMMIT_AFTER_S", 3600)
+    monkeypatch.setattr("dfs.mount.commit.file_commit.COMMIT_AFTER_S", 3600)
 
 
 @pytest.mark.parametrize("seed", sampled_seeds(40))
@@ -188,7 +188,7 @@ def test_the_first_write_does_not_wait_for_masters_that_hang(here, other, monkey
 def test_only_data_moves_the_appends_of_a_client_that_has_set_the_size(
     here, other, monkeypatch, old, is_put, offsets, expected
 ):
-    monkeypatch.setattr("dfs.mount.changes.commit_plan.HOLES_MAX", 2)  # three ranges take several calls
+    monkeypatch.setattr("dfs.mount.commit.commit_plan.HOLES_MAX", 2)  # three ranges take several calls
     other.put(old, path := f"/{next(_names)}")
     here.ask(k.Allocate(handle := here.open(node_on(here, path), os.O_RDWR | os.O_TRUNC), 0, 8, 0))
     for offset in offsets:
@@ -511,7 +511,7 @@ def test_too_many_edits_at_the_release_of_a_bare_truncation_are_reported(here, o
 
 @pytest.mark.usefixtures("too_many_edits")
 def test_too_many_edits_fail_the_truncation_and_lose_no_data(cluster, here, there, other, monkeypatch):
-    monkeypatch.setattr("dfs.mount.changes.commit_plan.HOLES_MAX", 2)
+    monkeypatch.setattr("dfs.mount.commit.commit_plan.HOLES_MAX", 2)
     monkeypatch.setattr(m, "COMMIT_CHUNKS_MAX", 100)  # the data does not fit in one call
     path, handle, far = emptied_under_dense_writes(here, there, other, 400, 400)
     there.close(far)
@@ -520,7 +520,7 @@ def test_too_many_edits_fail_the_truncation_and_lose_no_data(cluster, here, ther
         here.write(handle, b"x", number * 70_000)
     load_checkpoints(cluster)
     with monkeypatch.context() as patch:
-        patch.setattr("dfs.mount.remote.committer.Committer.store_in_trash", Mock(side_effect=errors.NoQuorum("down")))
+        patch.setattr("dfs.mount.commit.committer.Committer.store_in_trash", Mock(side_effect=errors.NoQuorum("down")))
         with pytest.raises(errors.NoQuorum):
             here.ask(k.Fsync(handle))
     with pytest.raises(errors.Conflict):
@@ -642,7 +642,7 @@ def test_a_retry_does_not_yield_to_its_own_first_call(cluster, other, monkeypatc
 
     call, is_cut_off = Masters.call_reporting_resends, True
     monkeypatch.setattr(Masters, "call_reporting_resends", lose)
-    monkeypatch.setattr("dfs.mount.changes.commit_plan.HOLES_MAX", 1)  # so that the commit takes several calls
+    monkeypatch.setattr("dfs.mount.commit.commit_plan.HOLES_MAX", 1)  # so that the commit takes several calls
     server = begin(cluster)
     node, handle = server.create(name := next(_names))
     server.write(handle, b"older")

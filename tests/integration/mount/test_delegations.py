@@ -69,6 +69,7 @@ class Mount(Machine):
         client.core.masters.call_reporting_resends = observed  # type: ignore[method-assign]
         client.tap.send = observed
         self.filesystem = Filesystem(client, "/", memory_size=1 << 26, notify=self._notify, handover=self.handover)
+        self.committer = self.filesystem._files.committer
 
     def ask(self, body: Any, node: int = k.ROOT) -> bytes:
         return b"".join(self.filesystem.handlers[type(body)](HEADER._replace(node=node, pid=self.pid), body))
@@ -383,7 +384,7 @@ def test_a_lock_is_kept_while_the_commit_of_its_file_fails(
     assert holder.lock() == 0
     holder.write(holder.handle, b"later")
     with monkeypatch.context() as patch:
-        patch.setattr(holder.client.committer, "apply", refuse)
+        patch.setattr(holder.committer, "apply", refuse)
         if how == "close":
             with pytest.raises(errors.QuotaExceeded):
                 holder.ask(k.Flush(holder.handle, 7), holder.node)

@@ -41,7 +41,7 @@ def test_a_refused_truncation_leaves_the_earlier_changes(
     if later:
         other.put(later, failed.path, overwrite=True)
     with monkeypatch.context() as patch:
-        patch.setattr(failed.server.client.committer, "apply", refuse)
+        patch.setattr(failed.server.committer, "apply", refuse)
         request = setattr_(k.SET_SIZE, size=size) if how == "path" else k.Open(os.O_RDONLY | os.O_TRUNC)
         if how == "handle":
             request = resize(handle := failed.open(os.O_RDWR), size)
@@ -85,7 +85,7 @@ def test_an_unanswered_truncation_of_failed_changes_is_completed_or_reported(
 
 def truncate_in_vain(failed, size, failure=refuse, error=errors.QuotaExceeded):
     with failed.monkeypatch.context() as patch:
-        patch.setattr(failed.server.client.committer, "apply", failure)
+        patch.setattr(failed.server.committer, "apply", failure)
         with pytest.raises(error):
             failed.server.ask(setattr_(k.SET_SIZE, size=size), failed.node)
 
@@ -108,7 +108,7 @@ def test_a_refused_extension_is_undone_although_earlier_data_is_stored(failed, o
         other.write_at(failed.path, 2, b"A")
         return apply(*arguments)
 
-    apply = failed.server.client.committer.apply
+    apply = failed.server.committer.apply
     failed.server.ask(k.Fsync(handle := failed.open(os.O_RDWR)))
     failed.server.write(handle, b"D")
     other.quotas.set("/", stored_size=1000)
@@ -148,7 +148,7 @@ def test_a_denied_truncation_fails_although_the_file_is_replaced(failed, other, 
         raise errors.AccessDenied("denied")
 
     fail_the_rest(failed)
-    monkeypatch.setattr(failed.server.client.committer, "_truncate", deny)
+    monkeypatch.setattr(failed.server.committer, "_truncate", deny)
     with pytest.raises(errors.AccessDenied):
         failed.server.ask(setattr_(k.SET_SIZE, size=2), failed.node)
 
@@ -164,7 +164,7 @@ def test_a_stored_truncation_succeeds_although_the_data_fails(failed, other, mon
     fail_the_rest(failed)
     failed.server.write(handle := failed.open(os.O_RDWR), b"F")
     with monkeypatch.context() as patch:
-        patch.setattr(failed.server.client.committer, "_write_ranges", refuse)
+        patch.setattr(failed.server.committer, "_write_ranges", refuse)
         failed.server.ask(setattr_(k.SET_SIZE, size=2), failed.node)
         assert other.read_file(failed.path)[1] == b"fi"
         with pytest.raises(errors.QuotaExceeded):
@@ -181,8 +181,8 @@ def test_a_crash_leaves_a_truncation_done_or_undone(failed, other, monkeypatch, 
             other.put(later, failed.path, overwrite=True)
         has_died = False
         with monkeypatch.context() as patch, suppress(errors.QuotaExceeded):
-            patch.setattr(failed.server.client.committer, "apply", refuse)
-            patch.setattr("dfs.mount.remote.committer.Committer.apply", refuse)  # for the successor
+            patch.setattr(failed.server.committer, "apply", refuse)
+            patch.setattr("dfs.mount.commit.committer.Committer.apply", refuse)  # for the successor
             has_died = failed.server.dies(monkeypatch, step, request, failed.node)
             unique, failed.server = failed.server.unique, failed.server.successor()
             failed.server.ask(request, failed.node, again=unique)
@@ -210,7 +210,7 @@ def test_a_truncation_that_cannot_be_delayed_succeeds_only_if_it_empties_the_lat
     failed.supersede()
     monkeypatch.setattr(server.client, "layout", lambda *_: None)  # as for a file with an open tail
     with monkeypatch.context() as patch:
-        patch.setattr(server.client.committer, "store_in_trash", Mock(side_effect=errors.NoQuorum("down")))
+        patch.setattr(server.committer, "store_in_trash", Mock(side_effect=errors.NoQuorum("down")))
         with pytest.raises(errors.NoQuorum):
             empty()
     empty()
@@ -231,7 +231,7 @@ def test_a_truncation_also_applies_to_a_version_that_a_rewrite_hides(
     server.write(writer := failed.open(os.O_WRONLY | os.O_TRUNC), b"x" * 300)
     if rewrite != "dirty":
         with monkeypatch.context() as patch:
-            patch.setattr(server.client.committer, "apply", refuse)
+            patch.setattr(server.committer, "apply", refuse)
             with pytest.raises(errors.QuotaExceeded):
                 server.ask(k.Flush(writer))
             if rewrite == "closed":
@@ -265,7 +265,7 @@ def test_a_rewrite_that_hides_a_version_is_shortened_only_with_it(failed, other,
     finally:
         other.quotas.clear("/")
     if obstacle != "quota":
-        monkeypatch.setattr(server.client.committer, "_truncate", refuse)
+        monkeypatch.setattr(server.committer, "_truncate", refuse)
         with pytest.raises(errors.QuotaExceeded):
             server.ask(resize(handle, 50), failed.node)
     server.ask(k.Flush(handle))
@@ -318,7 +318,7 @@ def answered_after_the_lookup(failed, patch):
     server, is_applied, is_seen = failed.server, threading.Event(), threading.Event()
     server.write(handle := failed.open(os.O_WRONLY), b"x" * 20)
     (content,) = server.filesystem._contents.values()
-    apply, update, commit = server.client.committer.apply, content.update, threading.Thread(target=content.commit)
+    apply, update, commit = server.committer.apply, content.update, threading.Thread(target=content.commit)
 
     def apply_and_wait(*arguments):
         result = apply(*arguments)
@@ -332,7 +332,7 @@ def answered_after_the_lookup(failed, patch):
         commit.join()
         return result
 
-    patch.setattr(server.client.committer, "apply", apply_and_wait)
+    patch.setattr(server.committer, "apply", apply_and_wait)
     commit.start()
     assert is_applied.wait(WAIT_S)
     failed.other.append(b"L" * 30, failed.path)

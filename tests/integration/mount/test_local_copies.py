@@ -10,7 +10,7 @@ import pytest
 from dfs import errors, paths
 from dfs.client.write.upload import NO_CALL
 from dfs.mount import device, earlier_mounts
-from dfs.mount.changes.dirty_ranges import DirtyRanges
+from dfs.mount.buffers.dirty_ranges import DirtyRanges
 from dfs.mount.fuse import protocol as k
 from dfs.net import messages as m
 from dfs.net.parts import NewAttributes
@@ -76,7 +76,7 @@ def test_the_data_is_copied_and_hides_no_later_version(
 def test_data_that_the_cluster_cannot_take_hides_no_later_version(failed, monkeypatch, isolated_home, kind):
     server, data = failed.server, os.urandom(100_000)
     server.ask(k.Fsync(failed.open()))
-    monkeypatch.setattr(server.client.committer, "_replace", Mock(side_effect=kind("no room")))
+    monkeypatch.setattr(server.committer, "_replace", Mock(side_effect=kind("no room")))
     server.write(handle := failed.open(os.O_WRONLY | os.O_TRUNC), data, 0)
     with pytest.raises(kind):
         server.ask(k.Flush(handle))
@@ -153,7 +153,7 @@ def test_a_copy_waits_for_room_apart_from_its_file(failed, other, monkeypatch, i
 def test_a_waiting_copy_is_stored_without_a_request(failed, other, monkeypatch, trigger):
     failed.lose_version()
     other.quotas.clear("/")
-    monkeypatch.setattr("dfs.mount.data.copies.RETRY_S", 0)
+    monkeypatch.setattr("dfs.mount.commit.copies.RETRY_S", 0)
     getattr(failed.server.filesystem, trigger)()
     wait_until(lambda: not failed.server.filesystem.unsent_paths(), 30, "the copy is stored")
     assert stored_copies(failed) == [b"draft"]
@@ -220,10 +220,10 @@ def test_a_copy_does_not_replace_that_of_another_mount(failed, other):
 @pytest.mark.usefixtures("no_room")
 def test_a_waiting_copy_counts_towards_the_memory_limit_and_is_not_uploaded(failed, monkeypatch):
     server = failed.server
-    monkeypatch.setattr(server.client.committer, "_store", upload := Mock(wraps=server.client.committer._store))
+    monkeypatch.setattr(server.committer, "_store", upload := Mock(wraps=server.committer._store))
     failed.lose_version()
     assert not upload.called
-    monkeypatch.setattr("dfs.mount.data.memory.OVERDRAFT_SIZE", 0)
+    monkeypatch.setattr("dfs.mount.buffers.memory.OVERDRAFT_SIZE", 0)
     server.filesystem._files._services.memory._size_max = len(b"draft")
     with pytest.raises(errors.DiskFull):
         server.write(failed.open(os.O_WRONLY), b"more")
@@ -253,7 +253,7 @@ def test_a_copy_skips_a_deleted_directory_that_still_has_an_inode(failed, other,
 
 
 def test_a_failed_attempt_removes_its_partial_copy(failed, monkeypatch):
-    monkeypatch.setattr(failed.server.client.committer, "_write_ranges", refuse)
+    monkeypatch.setattr(failed.server.committer, "_write_ranges", refuse)
     failed.lose_version()
     assert not stored_copies(failed)
 
@@ -264,7 +264,7 @@ def test_a_write_is_superseded_although_its_upload_is_refused(failed, other, mon
     server = failed.server
     if flags:
         assert not failed.warning()
-    monkeypatch.setattr(server.client.committer, "_store", refuse)
+    monkeypatch.setattr(server.committer, "_store", refuse)
     server.write(handle := failed.open(os.O_WRONLY | flags), b"second")
     with pytest.raises(errors.QuotaExceeded):
         server.ask(k.Flush(handle))

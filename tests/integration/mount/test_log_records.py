@@ -10,7 +10,7 @@ from dfs.client import ClusterAccess, DfsClient
 from dfs.errors import LimitExceeded
 from dfs.master.access import limits
 from dfs.master.state.access import authorization
-from dfs.mount.data.appenders import EXTENTS_MIN
+from dfs.mount.commit.appenders import EXTENTS_MIN
 from dfs.mount.fuse import protocol as k
 from dfs.net import messages as m
 from tests.support.credentials import use_keys

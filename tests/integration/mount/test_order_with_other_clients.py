@@ -229,7 +229,7 @@ def test_a_successor_finishes_an_inherited_commit_before_a_chmod(cluster, monkey
 def test_replaced_bytes_are_not_exposed_while_the_commit_is_refused(counted, other, monkeypatch, start):
     path, node, handle = written(counted, start)
     with monkeypatch.context() as patch:
-        patch.setattr(counted.client.committer, "apply", refuse)
+        patch.setattr(counted.committer, "apply", refuse)
         change_here(counted, node, "mode", 0o600)
         assert stat.S_IMODE(other.stat(path).mode) == 0o600
         for field, value in [("mode", 0o640), ("uid", 11), ("gid", 12)]:
@@ -243,7 +243,7 @@ def test_replaced_bytes_are_not_exposed_while_the_commit_is_refused(counted, oth
 def test_a_new_file_gets_its_owner_and_mode_while_the_commit_is_refused(counted, other, monkeypatch):
     path, node, handle = written(counted, "new")
     with monkeypatch.context() as patch:
-        patch.setattr(counted.client.committer, "apply", refuse)
+        patch.setattr(counted.committer, "apply", refuse)
         change_here(counted, node, "uid", 11)
         change_here(counted, node, "mode", 0o4755)
         with pytest.raises(errors.QuotaExceeded):
@@ -257,7 +257,7 @@ def test_set_id_bits_are_refused_after_a_failed_chown(counted, other, monkeypatc
     """GNU tar sets the mode anyway, which would make the program run as root."""
     path, node, handle = written(counted, "emptied")
     with monkeypatch.context() as patch:
-        patch.setattr(counted.client.committer, "apply", refuse)
+        patch.setattr(counted.committer, "apply", refuse)
         with pytest.raises(errors.QuotaExceeded):
             change_here(counted, node, "uid", 11)
     change_here(counted, node, "gid", 0)
@@ -278,7 +278,7 @@ def test_data_whose_chown_has_failed_is_not_stored_under_the_old_set_id_bits(clu
     change_here(server, node, "mode", 0o6755)
     server.write(handle, b"new")
     with monkeypatch.context() as patch:
-        patch.setattr(server.client.committer, "apply", refuse)
+        patch.setattr(server.committer, "apply", refuse)
         with pytest.raises(errors.QuotaExceeded):
             change_here(server, node, "uid", 11)
     server = server.successor() if is_restarted else server
@@ -294,7 +294,7 @@ def test_another_clients_replaced_bytes_are_not_exposed_while_the_commit_is_refu
     other.append(b"secret", path)
     counted.write(handle, b"public")
     with monkeypatch.context() as patch:
-        patch.setattr(counted.client.committer, "apply", refuse)
+        patch.setattr(counted.committer, "apply", refuse)
         with pytest.raises(errors.QuotaExceeded):
             change_here(counted, node, "mode", 0o644)
     counted.close(handle)
@@ -351,8 +351,8 @@ def test_a_late_commit_yields_to_the_next_lock_holder_whichever_step_has_failed(
     counted.ask(k.Write(handle, 0, memoryview(b"old"), k.WRITE_KILL_SUIDGID, 0))
     with monkeypatch.context() as patch:
         patch.setattr(counted.client, "lookup", refuse)
-        patch.setattr(counted.client.committer, "apply", refuse)
-        patch.setattr(counted.client.committer, "check_room", refuse)
+        patch.setattr(counted.committer, "apply", refuse)
+        patch.setattr(counted.committer, "check_room", refuse)
         if step == "quota check":  # it follows a refusal, here from before the lock
             with pytest.raises(errors.QuotaExceeded):
                 counted.ask(k.Fsync(handle))

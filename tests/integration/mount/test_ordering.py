@@ -18,8 +18,8 @@ import pytest
 import dfs.mount.handlers.open_files
 from dfs import errors
 from dfs.client import DfsClient
-from dfs.mount.data.appenders import EXTENTS_MIN
-from dfs.mount.data.commit import COMMIT_AFTER_S
+from dfs.mount.commit.appenders import EXTENTS_MIN
+from dfs.mount.commit.file_commit import COMMIT_AFTER_S
 from dfs.mount.data.content import CAPABILITY
 from dfs.mount.fuse import protocol as k
 from dfs.mount.status import GrowingStatus
@@ -118,7 +118,7 @@ def test_a_late_commit_keeps_the_time_of_the_write(here: Machine, name: str, fla
 def test_the_mtime_of_a_log_follows_its_last_line(
     here: Machine, other: DfsClient, name: str, interval_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dfs.mount.data.append_sender.TOUCH_INTERVAL_S", interval_s)
+    monkeypatch.setattr("dfs.mount.commit.append_sender.TOUCH_INTERVAL_S", interval_s)
     node = here.put(name, b"")
     for _ in range(EXTENTS_MIN + 4):
         before_us, stored_us = time.time_ns() // 1000, other.stat(f"/{name}").mtime_us
@@ -263,7 +263,7 @@ def test_a_failed_truncation_does_not_erase_later_writes(
     handle = here.open(node)
     request = setattr_(k.SET_SIZE | k.SET_HANDLE, handle=handle, size=3)
     with monkeypatch.context() as patch:
-        patch.setattr(here.client.committer, "_truncate", fail)
+        patch.setattr(here.committer, "_truncate", fail)
         with pytest.raises(errors.NoQuorum):
             here.ask(request, node)
     other.append(b"line\n", f"/{name}")

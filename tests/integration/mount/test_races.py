@@ -176,7 +176,7 @@ def test_a_failed_time_change_behind_an_append_is_retried(here: Machine, monkeyp
         patch.setattr(here.client, "set_attributes", fail)
         with pytest.raises(errors.NoQuorum):
             here.ask(k.Fsync(handle))
-    monkeypatch.setattr("dfs.mount.data.commit.COMMIT_AFTER_S", 0.0)
+    monkeypatch.setattr("dfs.mount.commit.file_commit.COMMIT_AFTER_S", 0.0)
     here.filesystem.commit_due()
     wait_until(lambda: here.client.lookup("/time-later").mtime_us == 7_000_000, 30, "the time is set")
 
@@ -184,7 +184,7 @@ def test_a_failed_time_change_behind_an_append_is_retried(here: Machine, monkeyp
 def test_an_append_is_committed_while_the_file_stays_open(
     here: Machine, there: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dfs.mount.data.commit.COMMIT_AFTER_S", 0.0)
+    monkeypatch.setattr("dfs.mount.commit.file_commit.COMMIT_AFTER_S", 0.0)
     here.write(here.open(here.create("new.log")[0], os.O_WRONLY | os.O_APPEND), b"line")
     here.filesystem.commit_due()
     wait_until(lambda: there.client.lookup("/new.log").size == 4, 30, "the line is stored")
@@ -218,11 +218,11 @@ def test_a_failed_commit_at_release_is_retried(cluster: MemoryCluster, monkeypat
         raise errors.NotEnoughServers("not now")
 
     with monkeypatch.context() as patch:
-        patch.setattr(machine.client.committer, "apply", fail)
+        patch.setattr(machine.committer, "apply", fail)
         machine.ask(k.Release(handle))
         machine.filesystem._nodes.forget(node, 1)
         assert machine.ask(k.Read(machine.open(machine.look("left")), 0, 10)) == b"closed"
-    monkeypatch.setattr("dfs.mount.data.commit.COMMIT_AFTER_S", 0.0)
+    monkeypatch.setattr("dfs.mount.commit.file_commit.COMMIT_AFTER_S", 0.0)
     machine.filesystem.commit_due()
     wait_until(lambda: machine.client.lookup("/left").size == 6, 30, "the file is stored")
     wait_until(lambda: machine.filesystem.commit_due() or not machine.filesystem._files._retrying, 30, "retries end")
@@ -243,7 +243,7 @@ def test_rename_commits_the_source_before_it_replaces_the_target(
 
     rename = k.Rename("replacing", k.ROOT, "replaced", 0)
     with monkeypatch.context() as patch:
-        patch.setattr(machine.client.committer, "apply", fail)
+        patch.setattr(machine.committer, "apply", fail)
         with pytest.raises(errors.NotEnoughServers):
             machine.ask(rename)
     assert machine.client.read_file("/replaced")[1] == b"old"
@@ -265,7 +265,7 @@ def test_fsync_of_a_directory_ignores_quota_errors_elsewhere(
         raise errors.QuotaExceeded("no more")
 
     with monkeypatch.context() as patch:
-        patch.setattr(machine.client.committer, "apply", fail)
+        patch.setattr(machine.committer, "apply", fail)
         machine.ask(k.FsyncDirectory(0), machine.look("other"))
         with pytest.raises(errors.QuotaExceeded):
             machine.ask(k.FsyncDirectory(0), machine.look("full"))
@@ -290,18 +290,18 @@ def test_a_restored_file_is_distinct_from_the_renamed_original(here: Machine, th
 def test_merged_writes_are_correct_after_a_remote_truncation(
     here: Machine, there: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    node, apply = here.put("cut-twice", b"." * 100), here.client.committer.apply
+    node, apply = here.put("cut-twice", b"." * 100), here.committer.apply
     handle = here.open(node)
 
     def delayed(*arguments: Any, **named: Any) -> Any:
-        monkeypatch.setattr(here.client.committer, "apply", apply)
+        monkeypatch.setattr(here.committer, "apply", apply)
         there.ask(k.SetAttributes(k.SET_SIZE, 0, 50, 0, 0, 0, 0, 0), there.look("cut-twice"))
         here.ask(k.SetAttributes(k.SET_SIZE | k.SET_HANDLE, handle, 90, 0, 0, 0, 0, 0), node)
         here.write(handle, b"b", 10)
         here.write(handle, b"c", 80)
         return apply(*arguments, **named)
 
-    monkeypatch.setattr(here.client.committer, "apply", delayed)
+    monkeypatch.setattr(here.committer, "apply", delayed)
     here.write(handle, b"a")
     here.ask(k.Flush(handle))
     here.close(handle)
@@ -467,7 +467,7 @@ def test_a_retried_commit_keeps_the_data_of_a_client_that_set_the_same_size(
         def full(*_arguments: Any) -> None:
             raise errors.DiskFull("no server has room")
 
-        patched.setattr(here.client.committer, "_store", full)
+        patched.setattr(here.committer, "_store", full)
         with pytest.raises(errors.DiskFull):
             here.ask(k.Flush(handles[0][1]))
     there.close(handles[1][1])
@@ -596,9 +596,9 @@ def test_a_failed_commit_of_a_mapping_is_retried_after_close(
     def fail(*_: Any, **__: Any) -> Any:
         raise errors.NotEnoughServers("not now")
 
-    monkeypatch.setattr("dfs.mount.data.commit.COMMIT_AFTER_S", 0.0)
+    monkeypatch.setattr("dfs.mount.commit.file_commit.COMMIT_AFTER_S", 0.0)
     with monkeypatch.context() as patch:
-        patch.setattr(here.client.committer, "apply", fail)
+        patch.setattr(here.committer, "apply", fail)
         here.ask(k.Write(handle, 0, memoryview(b"mapped"), k.WRITE_FROM_CACHE, 0))
         if is_tried:
             here.filesystem.commit_due()

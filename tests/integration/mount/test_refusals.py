@@ -10,7 +10,7 @@ import pytest
 
 from dfs import errors
 from dfs.client import VersioningState
-from dfs.mount.data import refusals
+from dfs.mount.commit import refusals
 from dfs.mount.device import STORED
 from dfs.mount.fuse import protocol as k
 from dfs.testing.cluster import wait_until
@@ -35,7 +35,7 @@ def mount(cluster, monkeypatch, request):
     monkeypatch.setattr(refusals, "WAITING_FILES_MAX", 3)
     monkeypatch.setattr(refusals, "REFUSING_S", 3600)
     monkeypatch.setattr(refusals, "CHECK_TIMEOUT_S", 30)
-    monkeypatch.setattr("dfs.mount.data.memory.OVERDRAFT_SIZE", MEMORY // 4)
+    monkeypatch.setattr("dfs.mount.buffers.memory.OVERDRAFT_SIZE", MEMORY // 4)
     machine = CountedMachine(cluster, monkeypatch, memory_size=MEMORY, is_async=request.param)
     yield machine
     machine.end()
@@ -241,7 +241,7 @@ def test_a_slow_save_into_a_full_quota_keeps_the_old_content(mount, other, monke
     home = Home(mount, other, room=10)
     home.overfill()
     handle = home.open("old0", os.O_WRONLY | os.O_TRUNC)
-    monkeypatch.setattr("dfs.mount.data.commit.COMMIT_AFTER_S", 0.0)
+    monkeypatch.setattr("dfs.mount.commit.file_commit.COMMIT_AFTER_S", 0.0)
     mount.filesystem.commit_due()
     wait_until(lambda: not mount.filesystem._files._queued, 30, "the background commits have ended")
     with pytest.raises(errors.QuotaExceeded):
@@ -291,7 +291,7 @@ def test_an_overwrite_is_refused_for_waiting_files_only_while_memory_is_scarce(m
     home.overfill()
     home.fill(home.open("old0"), 10)
     assert home.stored("old0") == b"n" * 10 + OLD[10:]
-    monkeypatch.setattr("dfs.mount.data.memory.Memory.is_scarce", True)
+    monkeypatch.setattr("dfs.mount.buffers.memory.Memory.is_scarce", True)
     with pytest.raises(errors.QuotaExceeded):
         home.fill(home.open("old0"), 20)
 
@@ -300,7 +300,7 @@ def refuse_commits(mount, patch, error):
     def refuse(*_arguments):
         raise error
 
-    patch.setattr(mount.client.committer, "apply", refuse)
+    patch.setattr(mount.committer, "apply", refuse)
 
 
 def test_a_save_fails_before_it_truncates_if_a_full_cluster_has_filled_the_memory(mount, other, monkeypatch):
@@ -333,7 +333,7 @@ def test_a_program_that_ignores_errors_holds_about_one_chunk(mount, other, monke
 
 
 def test_a_file_whose_commit_hangs_does_not_delay_other_background_commits(mount, other, monkeypatch):
-    home, resume, apply = Home(mount, other, room=None), threading.Event(), mount.client.committer.apply
+    home, resume, apply = Home(mount, other, room=None), threading.Event(), mount.committer.apply
     stuck, healthy, hanging = home.create("stuck"), home.create("healthy"), threading.Event()
 
     def hang_once(*arguments):
@@ -342,8 +342,8 @@ def test_a_file_whose_commit_hangs_does_not_delay_other_background_commits(mount
             resume.wait(60)
         return apply(*arguments)
 
-    monkeypatch.setattr(mount.client.committer, "apply", hang_once)
-    monkeypatch.setattr("dfs.mount.data.commit.COMMIT_AFTER_S", 0.0)
+    monkeypatch.setattr(mount.committer, "apply", hang_once)
+    monkeypatch.setattr("dfs.mount.commit.file_commit.COMMIT_AFTER_S", 0.0)
     try:
         for offset in range(10):
             mount.write(stuck, b"x", offset)

@@ -106,16 +106,16 @@ def test_a_late_listing_does_not_resurrect_a_deleted_name(here: Machine, monkeyp
 
 def test_a_remote_append_between_two_commits_is_preserved(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     handle = here.open(here.put("grown", b"0123456789"))
-    apply = here.client.committer.apply
+    apply = here.committer.apply
 
     def delayed(*arguments: Any, **named: Any) -> Any:
-        monkeypatch.setattr(here.client.committer, "apply", apply)
+        monkeypatch.setattr(here.committer, "apply", apply)
         here.client.append(b" and more", "/grown")
         here.write(handle, b"y", 1)  # while the first commit is in flight
         return apply(*arguments, **named)
 
     here.write(handle, b"x", 0)
-    monkeypatch.setattr(here.client.committer, "apply", delayed)
+    monkeypatch.setattr(here.committer, "apply", delayed)
     here.ask(k.Flush(handle))
     here.close(handle)
     assert here.client.read_file("/grown")[1] == b"xy23456789 and more"
@@ -171,14 +171,14 @@ def test_shutdown_waits_for_a_running_release(
 ) -> None:
     machine = Machine(cluster)
     handle = machine.open(machine.put("last", b"old"))
-    apply, began, go_on = machine.client.committer.apply, threading.Event(), threading.Event()
+    apply, began, go_on = machine.committer.apply, threading.Event(), threading.Event()
 
     def delayed(*arguments: Any, **named: Any) -> Any:
         began.set()
         go_on.wait(30)
         return apply(*arguments, **named)
 
-    monkeypatch.setattr(machine.client.committer, "apply", delayed)
+    monkeypatch.setattr(machine.committer, "apply", delayed)
     machine.write(handle, b"new")
     closing = threading.Thread(target=machine.ask, args=(k.Release(handle),))
     closing.start()
@@ -193,12 +193,12 @@ def test_shutdown_waits_for_a_running_release(
 
 def test_a_failed_append_is_not_applied_later(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     handle = here.open(here.put("log", b""), os.O_WRONLY | os.O_APPEND)
-    append, line = here.client.committer.append_to, b"x" * (1 << 20)
+    append, line = here.committer.append_to, b"x" * (1 << 20)
 
     def refuse(*_: Any, **__: Any) -> Any:
         raise errors.NotEnoughServers("not now")
 
-    monkeypatch.setattr(here.client.committer, "append_to", refuse)
+    monkeypatch.setattr(here.committer, "append_to", refuse)
     taken = 0
     for _ in range(3):
         try:
@@ -206,7 +206,7 @@ def test_a_failed_append_is_not_applied_later(here: Machine, monkeypatch: pytest
             taken += 1
         except errors.NotEnoughServers:
             pass
-    monkeypatch.setattr(here.client.committer, "append_to", append)
+    monkeypatch.setattr(here.committer, "append_to", append)
     here.close(handle)
     assert here.client.lookup("/log").size == taken * len(line)
 
@@ -218,7 +218,7 @@ def test_each_handle_reports_an_append_with_an_unknown_outcome(here: Machine, mo
     def fail(*_: Any, **__: Any) -> Any:
         raise errors.DeadlineExceeded("no answer", may_have_happened="yes")
 
-    monkeypatch.setattr(here.client.committer, "append_to", fail)
+    monkeypatch.setattr(here.committer, "append_to", fail)
     for handle in handles:
         here.write(handle, b"line\n")
     with pytest.raises(errors.DeadlineExceeded):
@@ -449,7 +449,7 @@ def test_copy_file_range_of_a_whole_file_shares_its_chunks(here: Machine, monkey
     source, (node, handle) = here.open(here.put("original", bytes(range(256)) * 2000), os.O_RDONLY), here.create("copy")
     with monkeypatch.context() as patched:
         for name in "apply", "append_to":
-            patched.setattr(here.client.committer, name, None)
+            patched.setattr(here.committer, name, None)
         answer = here.ask(k.CopyRange(source, 0, node, handle, 0, 1 << 30, 0))
         assert int.from_bytes(answer[:4], "little") == 512_000
         with pytest.raises(OSError, match=os.strerror(errno.EOPNOTSUPP)):
@@ -543,7 +543,7 @@ def test_an_undelivered_readdirplus_reply_leaks_no_nodes(here: Machine) -> None:
 
 def test_a_partly_failed_commit_is_completed_by_the_next(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     handle = here.open(here.put("half", b"0123456789"))
-    write, calls = here.client.committer._write_planned, []
+    write, calls = here.committer._write_planned, []
 
     def once(*arguments: Any) -> Any:
         calls.append(arguments)
@@ -551,8 +551,8 @@ def test_a_partly_failed_commit_is_completed_by_the_next(here: Machine, monkeypa
             raise errors.NotEnoughServers("not now")
         return write(*arguments)
 
-    monkeypatch.setattr(here.client.committer, "_write_planned", once)
-    monkeypatch.setattr("dfs.mount.changes.commit_plan.KEPT_EXTENTS_MAX", 0)  # one call per range
+    monkeypatch.setattr(here.committer, "_write_planned", once)
+    monkeypatch.setattr("dfs.mount.commit.commit_plan.KEPT_EXTENTS_MAX", 0)  # one call per range
     here.ask(k.SetAttributes(k.SET_SIZE | k.SET_HANDLE, handle, 8, 0, 0, 0, 0, 0))
     here.write(handle, b"a", 1)
     here.write(handle, b"bcd", 7)
@@ -566,7 +566,7 @@ def test_a_partly_failed_commit_is_completed_by_the_next(here: Machine, monkeypa
 
 def test_nearby_writes_are_committed_by_one_call(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     content, handle = bytearray(200_000), here.open(here.put("scattered", bytes(200_000)))
-    write, joined, calls = here.client.committer._write, here.client.committer._fill, []
+    write, joined, calls = here.committer._write, here.committer._fill, []
 
     def counted(*arguments: Any, **named: Any) -> Any:
         calls.append(arguments)
@@ -577,7 +577,7 @@ def test_nearby_writes_are_committed_by_one_call(here: Machine, monkeypatch: pyt
         here.client.write_at("/scattered", 5, b"others")
         return region
 
-    monkeypatch.setattr(here.client.committer, "_write", counted)
+    monkeypatch.setattr(here.committer, "_write", counted)
     for letter in b"xy":
         for offset in range(0, 200_000, 20_000):
             here.write(handle, bytes([letter]), offset)
@@ -586,7 +586,7 @@ def test_nearby_writes_are_committed_by_one_call(here: Machine, monkeypatch: pyt
         assert here.client.read_file("/scattered")[1] == content
         assert letter != b"x"[0] or len(calls) == 1
         content[5:11] = b"others"
-        monkeypatch.setattr(here.client.committer, "_fill", while_others_write)
+        monkeypatch.setattr(here.committer, "_fill", while_others_write)
     here.close(handle)
 
 
@@ -602,7 +602,7 @@ def test_shutdown_is_bounded_while_the_cluster_is_unreachable(
         skipped_s.append(SHUTDOWN_S)  # each attempt uses up the whole time limit
         raise errors.DeadlineExceeded("no answer")
 
-    monkeypatch.setattr(machine.client.committer, "apply", fail)
+    monkeypatch.setattr(machine.committer, "apply", fail)
     monkeypatch.setattr("dfs.mount.handlers.open_files.time", SimpleNamespace(monotonic=lambda: sum(skipped_s)))
     machine.end()
     assert 0 < len(tried) < 12
@@ -613,14 +613,14 @@ def test_background_commits_do_not_pile_up_while_the_cluster_is_unreachable(
     here: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     handles = [here.create(f"due-{number}")[1] for number in range(6)]
-    apply, go_on = here.client.committer.apply, threading.Event()
+    apply, go_on = here.committer.apply, threading.Event()
 
     def delayed(*arguments: Any, **named: Any) -> Any:
         go_on.wait(30)
         return apply(*arguments, **named)
 
-    monkeypatch.setattr(here.client.committer, "apply", delayed)
-    monkeypatch.setattr("dfs.mount.data.commit.COMMIT_AFTER_S", 0.0)
+    monkeypatch.setattr(here.committer, "apply", delayed)
+    monkeypatch.setattr("dfs.mount.commit.file_commit.COMMIT_AFTER_S", 0.0)
     for handle in handles:
         here.write(handle, b"x")
     try:

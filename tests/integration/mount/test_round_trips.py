@@ -314,7 +314,7 @@ def test_attributes_that_cannot_be_committed_hide_no_remote_data(here, cluster, 
     node, handle = here.create(name := f"late-{valid}")
     here.ask(setattr_(valid, mode=0o644), node)
     with monkeypatch.context() as patch, cluster.client() as other:
-        patch.setattr("dfs.mount.data.commit.send_attributes", refuse)
+        patch.setattr("dfs.mount.commit.file_commit.send_attributes", refuse)
         here.ask(k.Release(handle))
         other.write_at(f"/{name}", 0, b"remote")
         handle = here.open(node)
@@ -339,7 +339,7 @@ def test_a_truncation_after_a_redundant_chown_removes_remote_data(here, cluster)
 
 def test_a_reader_builds_nothing_that_only_changes_need(here, monkeypatch):
     node = here.put("only-read", b"data")
-    for name in "data.content.Commit", "data.layers.AppendBuffer", "handover.state.FileJournal":
+    for name in "data.content.Commit", "buffers.layers.AppendBuffer", "handover.state.FileJournal":
         monkeypatch.setattr(f"dfs.mount.{name}", None)
     handles = [here.open(node, os.O_RDONLY) for _ in range(2)]
     here.client.chmod("/only-read", 0o600)

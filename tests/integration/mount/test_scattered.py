@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from dfs.client import DfsClient
-from dfs.mount.changes import commit_plan
+from dfs.mount.commit import commit_plan
 from dfs.mount.fuse import protocol as k
 from dfs.net import messages as m
 from tests.support.in_process.cluster import MemoryCluster

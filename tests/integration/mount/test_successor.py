@@ -128,7 +128,7 @@ def test_a_time_set_during_a_commit_survives_a_crash(
         first.ask(k.Flush(handle))
     first.write(handle, b"new")
     first.ask(k.SetAttributes(k.SET_MTIME, 0, 0, 0, 5 * 10**9, 0, 0, 0), node)
-    apply = first.client.committer.apply
+    apply = first.committer.apply
 
     def late(*arguments: Any, **options: Any) -> Any:
         apply(*arguments, **options)
@@ -136,7 +136,7 @@ def test_a_time_set_during_a_commit_survives_a_crash(
         first.left = copy(first.handover.records)
         raise Killed
 
-    monkeypatch.setattr(first.client.committer, "apply", late)
+    monkeypatch.setattr(first.committer, "apply", late)
     with pytest.raises(Killed):
         first.ask(k.Flush(handle))
     second = first.successor()
@@ -167,7 +167,7 @@ def test_the_data_of_a_failed_commit_survives_a_crash(first: Server, monkeypatch
             first.write(handle, b"xyz", 3)
         raise errors.NotEnoughServers("not now")
 
-    monkeypatch.setattr(first.client.committer, "apply", fail)
+    monkeypatch.setattr(first.committer, "apply", fail)
     with pytest.raises(errors.NotEnoughServers):
         first.ask(k.Flush(handle))
     second = first.successor()
@@ -178,13 +178,13 @@ def test_the_data_of_a_failed_commit_survives_a_crash(first: Server, monkeypatch
 def test_a_successor_truncates_the_data_of_an_unanswered_commit(first: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     _, handle = first.create("unanswered")
     first.write(handle, b"abc")
-    apply, before = first.client.committer.apply, first.client.lookup("/unanswered")
+    apply, before = first.committer.apply, first.client.lookup("/unanswered")
 
     def lose_reply(*arguments: Any, **named: Any) -> Any:
         apply(*arguments, **named)
         raise errors.DeadlineExceeded("no answer came", may_have_happened="yes")
 
-    monkeypatch.setattr(first.client.committer, "apply", lose_reply)
+    monkeypatch.setattr(first.committer, "apply", lose_reply)
     monkeypatch.setattr(first.client, "lookup", lambda _path: before)  # the truncation's `Stat` overtakes the commit
     monkeypatch.setattr(type(first.handover.calls), "last_status", None)  # the journal has not seen it either
     with pytest.raises(errors.DeadlineExceeded):
@@ -204,14 +204,14 @@ def test_a_hole_punch_that_races_with_a_remote_write_survives_a_crash(
         _, handle = first.create("hole")
         first.write(handle, b"0123456789")
         first.ask(k.Flush(handle))
-        free, body = first.client.committer.free_range, k.Allocate(handle, 2, 3, 3)
+        free, body = first.committer.free_range, k.Allocate(handle, 2, 3, 3)
 
         def late(path: str, *arguments: Any, free: Any = free, client: Any = first.client) -> Any:
             with cluster.client() as others:
                 others.write_at(path, 9, b"x")
             return free(path, *arguments)
 
-        monkeypatch.setattr(first.client.committer, "free_range", late)
+        monkeypatch.setattr(first.committer, "free_range", late)
         has_died = first.dies(monkeypatch, step, body)
         if not has_died:
             first.end()
@@ -270,7 +270,7 @@ def test_a_commit_is_applied_once_wherever_the_daemon_dies(
 def test_an_append_is_applied_once_wherever_the_daemon_dies(
     cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch, count: int
 ) -> None:
-    monkeypatch.setattr("dfs.mount.data.appenders.EXTENTS_MIN", 2)
+    monkeypatch.setattr("dfs.mount.commit.appenders.EXTENTS_MIN", 2)
     for step in itertools.count(1):
         first = begin(cluster)
         first.create("log")
@@ -369,7 +369,7 @@ def test_a_remotely_renamed_file_is_writable_after_a_crash(first: Server) -> Non
 def test_an_append_is_applied_once_across_a_crash_and_a_remote_rename(
     cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dfs.mount.data.appenders.EXTENTS_MIN", 2)
+    monkeypatch.setattr("dfs.mount.commit.appenders.EXTENTS_MIN", 2)
     for step in itertools.count(1):
         first = begin(cluster)
         first.create("log")
@@ -452,7 +452,7 @@ def test_a_replayed_single_write_is_not_mistaken_for_a_merged_one(
     def fail(*_: Any) -> Any:
         raise errors.ChunkNotFound("what lies between them cannot be read at this moment")
 
-    monkeypatch.setattr("dfs.mount.changes.commit_plan.DENSE_COUNT_MIN", 2)
+    monkeypatch.setattr("dfs.mount.commit.commit_plan.DENSE_COUNT_MIN", 2)
     monkeypatch.setattr(Masters, "call_reporting_resends", called)
     first = begin(cluster)
     _, handle = first.create("f")
@@ -476,7 +476,7 @@ def test_a_replayed_single_write_is_not_mistaken_for_a_merged_one(
 def test_a_replayed_merged_write_keeps_later_remote_writes(
     cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch, is_stored: bool, dense_count: int
 ) -> None:
-    monkeypatch.setattr("dfs.mount.changes.commit_plan.DENSE_COUNT_MIN", dense_count)
+    monkeypatch.setattr("dfs.mount.commit.commit_plan.DENSE_COUNT_MIN", dense_count)
     call, dying = Masters.call_reporting_resends, list[Server]()
 
     def called(masters: Masters, message: m.Message, *arguments: Any, **named: Any) -> tuple[m.Message, bool]:
@@ -517,7 +517,7 @@ def test_the_retry_of_a_failed_commit_is_complete_wherever_the_daemon_dies(
         first.write(handle, b"0123456789")
         first.ask(k.Flush(handle))
         first.write(handle, b"a" * 15, 10)
-        apply = first.client.committer.apply
+        apply = first.committer.apply
 
         def lose_reply(*arguments: Any, apply: Callable[..., Any] = apply, **named: Any) -> None:
             if is_stored:
@@ -525,7 +525,7 @@ def test_the_retry_of_a_failed_commit_is_complete_wherever_the_daemon_dies(
             raise errors.DeadlineExceeded("no answer came")
 
         with monkeypatch.context() as patch:
-            patch.setattr(first.client.committer, "apply", lose_reply)
+            patch.setattr(first.committer, "apply", lose_reply)
             with pytest.raises(errors.DeadlineExceeded):
                 first.ask(k.Flush(handle))
         if is_cut:

@@ -42,7 +42,7 @@ def leave_uncommitted(failed, start, commit, more_size):
         if "lost" in commit:
             lose_replies(patch, is_applied="reply" in commit)
         else:
-            patch.setattr(server.client.committer, "apply", refuse)
+            patch.setattr(server.committer, "apply", refuse)
         if commit != "none":
             with suppress(errors.DfsError):
                 server.ask(k.Fsync(handle))

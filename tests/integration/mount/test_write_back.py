@@ -543,7 +543,7 @@ def test_a_rejected_version_does_not_mix_with_that_of_another_client(here, other
 @pytest.mark.parametrize("flags", [os.O_RDWR, os.O_RDWR | os.O_TRUNC, APPEND], ids=["write", "replace", "record"])
 @pytest.mark.parametrize("is_reported", [False, True])
 def test_data_under_a_rejected_lock_file_goes_to_the_trash(here, other, monkeypatch, flags, is_reported):
-    monkeypatch.setattr("dfs.mount.data.appenders.EXTENTS_MIN", 1)
+    monkeypatch.setattr("dfs.mount.commit.appenders.EXTENTS_MIN", 1)
     other.put(b"old", "/data")
     here.put("data.lock", b"", os.O_WRONLY | os.O_EXCL)
     handle = here.reopen("data", flags)
@@ -736,7 +736,7 @@ def test_an_append_outlives_its_session_and_is_not_repeated(cluster, other, monk
     send = mount.client.tap.send
     with monkeypatch.context() as patch:
         patch.setattr(mount.client.tap, "send", expire)
-        patch.setattr(mount.client.committer, "facts", lambda *_: fail(None))
+        patch.setattr(mount.committer, "facts", lambda *_: fail(None))
         errno_of(mount, k.Flush(handle))
         errno_of(mount, k.Flush(handle))
     mount = mount.successor() if has_crashed else mount

@@ -6,9 +6,9 @@ from itertools import product
 import pytest
 
 from dfs import errors
+from dfs.mount.commit.truncation import by_edits
 from dfs.mount.fuse import protocol as k
 from dfs.mount.handover.calls import CallJournal
-from dfs.mount.truncation import by_edits
 from dfs.net import messages as m
 from tests.support.mount.failed_close import lose_replies, truncate
 
@@ -51,7 +51,7 @@ def lose_successes(patch):
 
 def write_behind_truncation(failed, commit, change, handle=None, offset=0):
     """Write during the commit of a truncation, before another client's change. Return the handle."""
-    server, committer = failed.server, failed.server.client.committer
+    server, committer = failed.server, failed.server.committer
     handle = handle or failed.open(os.O_WRONLY | os.O_TRUNC)
     apply = committer.apply
 
@@ -75,7 +75,7 @@ def write_behind_truncation(failed, commit, change, handle=None, offset=0):
 
 
 def fail_close(failed, handle):
-    apply = failed.server.client.committer.apply
+    apply = failed.server.committer.apply
 
     def refuse_writes(path, changes, chunk_size):
         if changes.ranges.written:
@@ -83,7 +83,7 @@ def fail_close(failed, handle):
         return apply(path, changes, chunk_size)
 
     with failed.monkeypatch.context() as patch:
-        patch.setattr(failed.server.client.committer, "apply", refuse_writes)
+        patch.setattr(failed.server.committer, "apply", refuse_writes)
         with pytest.raises(errors.NotEnoughServers):
             failed.server.ask(k.Flush(handle))
         failed.server.ask(k.Release(handle))

@@ -13,7 +13,7 @@ from dfs.client import DfsClient
 from dfs.master.raft_state import MasterState
 from dfs.master.state.cluster.lineage import SKIP_MIN
 from dfs.master.state.commands import FenceStrays, PutServer, RaiseLevel, SkipIdentifiers
-from dfs.mount.data.appenders import EXTENT_SIZE_MAX, EXTENTS_MIN
+from dfs.mount.commit.appenders import EXTENT_SIZE_MAX, EXTENTS_MIN
 from dfs.mount.data.page_cache import refresh_pages
 from dfs.mount.device import STORED
 from dfs.mount.fuse import protocol as k

@@ -35,6 +35,7 @@ class Server:
             is_async=is_async,
             handover=self.handover,
         )
+        self.committer = self.filesystem._files.committer
         self.left = 0
         self.unique = 2
 

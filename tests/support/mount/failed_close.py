@@ -20,7 +20,7 @@ class FailedClose:
     """A mount with one file whose `close` has failed. The cause is gone."""
 
     def __init__(self, cluster, other, monkeypatch, offsets=(0,), has_reader=False):
-        monkeypatch.setattr("dfs.mount.data.commit.COMMIT_AFTER_S", 3600)
+        monkeypatch.setattr("dfs.mount.commit.file_commit.COMMIT_AFTER_S", 3600)
         self.server, self.other, self.monkeypatch, self.path = begin(cluster), other, monkeypatch, f"/{next(_names)}"
         self.node, handle = self.server.create(self.path[1:])
         if has_reader:
@@ -28,7 +28,7 @@ class FailedClose:
         for offset in offsets:
             self.server.write(handle, b"draft", offset)
         with monkeypatch.context() as patch:
-            patch.setattr(self.server.client.committer, "apply", refuse)
+            patch.setattr(self.server.committer, "apply", refuse)
             with pytest.raises(errors.QuotaExceeded):
                 self.server.ask(k.Flush(handle))
             self.server.ask(k.Release(handle))
@@ -44,7 +44,7 @@ class FailedClose:
         self.other.append(b"later", self.path)
 
     def supersede_without_room(self):
-        self.monkeypatch.setattr(self.server.client.committer, "store_in_trash", refuse)
+        self.monkeypatch.setattr(self.server.committer, "store_in_trash", refuse)
         self.supersede()
 
     def lose_lock(self):
@@ -53,7 +53,7 @@ class FailedClose:
 
     def lose_version(self):
         with self.monkeypatch.context() as patch:
-            patch.setattr("dfs.mount.remote.committer.is_lost", lambda *_: True)
+            patch.setattr("dfs.mount.commit.committer.is_lost", lambda *_: True)
             (content,) = self.server.filesystem._contents.values()
             content.check_lost()
 
@@ -66,7 +66,7 @@ def fail_the_rest(failed, between=lambda _: None, *, is_hole=False):
     between(handle)
     server.ask(k.Allocate(handle, 5, 20, 0)) if is_hole else server.write(handle, b"rest", 5)
     with failed.monkeypatch.context() as patch:
-        patch.setattr(server.client.committer, "apply", refuse)
+        patch.setattr(server.committer, "apply", refuse)
         with pytest.raises(errors.QuotaExceeded):
             server.ask(k.Flush(handle))
         server.ask(k.Release(handle))
@@ -99,7 +99,7 @@ def close_without_reply(failed, *, is_applied=True, is_released=True):
 
 def open_without_room(failed):
     with failed.monkeypatch.context() as patch:
-        patch.setattr(failed.server.client.committer, "apply", refuse)
+        patch.setattr(failed.server.committer, "apply", refuse)
         return failed.open(os.O_RDWR)
 
 
@@ -108,7 +108,7 @@ def resize(handle, size):
 
 
 def refuse_large_writes(server, patch, error, size_max=100):
-    store = server.client.committer._store
+    store = server.committer._store
 
     def store_little(target, parts, base):
         parts = list(parts)
@@ -116,7 +116,7 @@ def refuse_large_writes(server, patch, error, size_max=100):
             raise error("refused")
         return store(target, parts, base)
 
-    patch.setattr(server.client.committer, "_store", store_little)
+    patch.setattr(server.committer, "_store", store_little)
 
 
 def truncate(failed, how, handle, size):

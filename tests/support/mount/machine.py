@@ -48,6 +48,7 @@ class Machine:
             features=features,
             sizes=sizes,
         )
+        self.committer = self.filesystem._files.committer
         if not has_cached_sizes:  # then no open has to be retried to refresh one
             self.filesystem._files._require_size = lambda *_: None
 

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from msgspec import structs
 
 from dfs.admin.chaos.verdict import RunLog
-from dfs.mount.data.commit import COMMIT_AFTER_S
+from dfs.mount.commit.file_commit import COMMIT_AFTER_S
 from dfs.net.messages import GetClusterStatusReply
 from dfs.rules.partial_names import is_in_saved_upload
 from tests.differential.mount_worker import digest

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from dfs import errors
 from dfs.client import DfsClient
 from dfs.fsspec import DfsFileSystem
-from dfs.mount.data.appenders import EXTENTS_MIN
+from dfs.mount.commit.appenders import EXTENTS_MIN
 from dfs.net.parts import NewAttributes
 from tests.differential.mount_worker import data, digest
 from tests.support.swarm.actor import WAIT_S, expect

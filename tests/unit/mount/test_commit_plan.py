@@ -5,9 +5,9 @@ import tracemalloc
 
 import pytest
 
-from dfs.mount.changes import commit_plan, shared_chunks
-from dfs.mount.changes.commit_plan import Rules, Write, changed_spans, plan_safe_writes, plan_writes, uncommitted
-from dfs.mount.changes.dirty_ranges import DirtyRanges, Part
+from dfs.mount.buffers.dirty_ranges import DirtyRanges, Part
+from dfs.mount.commit import commit_plan, shared_chunks
+from dfs.mount.commit.commit_plan import Rules, Write, changed_spans, plan_safe_writes, plan_writes, uncommitted
 from dfs.net.parts import HOLE_NUMBER, KEPT_NUMBER, NewChunk
 from dfs.rules.ids import ChunkHandle
 

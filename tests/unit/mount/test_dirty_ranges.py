@@ -4,8 +4,8 @@ import random
 
 import pytest
 
-from dfs.mount.changes.commit_plan import uncommitted
-from dfs.mount.changes.dirty_ranges import DirtyRanges
+from dfs.mount.buffers.dirty_ranges import DirtyRanges
+from dfs.mount.commit.commit_plan import uncommitted
 
 SEEDS = 300
 

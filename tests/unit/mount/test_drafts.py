@@ -2,7 +2,7 @@
 
 import pytest
 
-from dfs.mount.changes.dirty_ranges import DirtyRanges
+from dfs.mount.buffers.dirty_ranges import DirtyRanges
 from dfs.mount.remote.drafts import Draft
 
 

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from dfs.mount.changes.outcome import Facts, Outcome, Yielding, outcome_of
+from dfs.mount.commit.outcome import Facts, Outcome, Yielding, outcome_of
 from dfs.net.parts import FileStatus
 from tests.support.sample_messages import sample
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from dfs.mount.truncation.extent_comparison import Erase, Replace, resolve
-from dfs.mount.truncation.layout import Extent, Layout
+from dfs.mount.commit.truncation.extent_comparison import Erase, Replace, resolve
+from dfs.mount.layout import Extent, Layout
 from dfs.net.parts import FileStatus, Kind
 
 A, B, NEW, HOLE = Extent(b"a", 0, 10), Extent(b"b", 5, 10), Extent(b"n", 0, 10), Extent(b"", 0, 10)

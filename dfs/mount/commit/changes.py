@@ -2,9 +2,9 @@
 
 from typing import NamedTuple
 
-from dfs.mount.changes.dirty_ranges import DirtyRanges
-from dfs.mount.changes.outcome import Yielding
-from dfs.mount.truncation.history import NO_HISTORY, History
+from dfs.mount.buffers.dirty_ranges import DirtyRanges
+from dfs.mount.commit.history import NO_HISTORY, History
+from dfs.mount.commit.outcome import Yielding
 from dfs.net.parts import FileStatus, NewAttributes
 
 

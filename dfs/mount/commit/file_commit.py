@@ -1,9 +1,9 @@
 """The commits of one open file: what is frozen, sent, retried and replayed, and what the file continues from.
 
 A commit starts at close or fsync, after `COMMIT_AFTER_S`, or when a chunk or the memory limit is full. It freezes the
-dirty ranges, and programs write on into a new layer (dfs.mount.data.layers). On success the result becomes the base.
+dirty ranges, and programs write on into a new layer (dfs.mount.buffers.layers). On success the result becomes the base.
 After an error the frozen ranges are merged back; if the outcome is unknown, they stay frozen and the same calls are
-replayed. `State` is what the attempts so far mean for the next one, and dfs.mount.changes.outcome decides its result.
+replayed. `State` is what the attempts so far mean for the next one, and dfs.mount.commit.outcome decides its result.
 
 With close=async, a commit may succeed by entering the write-back queue (dfs.mount.write_back).
 
@@ -21,30 +21,30 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from dfs.client.read.open_file import DfsFile
 from dfs.errors import AccessDenied, DeadlineExceeded, DfsError, QuotaExceeded, Retry
+from dfs.mount.buffers.dirty_ranges import DirtyRanges
+from dfs.mount.buffers.layers import NOTHING_NEW, Layers, merged
 from dfs.mount.cache.freshness import NEVER
 from dfs.mount.cache.nodes import Node, Nodes
-from dfs.mount.changes.access import may_join_commit
-from dfs.mount.changes.dirty_ranges import DirtyRanges
-from dfs.mount.changes.outcome import Facts, Footprint, Outcome, Yielding, is_changed, outcome_of
-from dfs.mount.data.append_sender import AppendSender
-from dfs.mount.data.base_revision import BaseRevision
-from dfs.mount.data.layers import NOTHING_NEW, Layers, merged
-from dfs.mount.data.reader import Reader
-from dfs.mount.data.services import Services
+from dfs.mount.commit.access import may_join_commit
+from dfs.mount.commit.append_sender import AppendSender
+from dfs.mount.commit.base_revision import BaseRevision
+from dfs.mount.commit.changes import Changes
+from dfs.mount.commit.commit_plan import changed_spans
+from dfs.mount.commit.committer import Committed
+from dfs.mount.commit.history import NO_HISTORY, History
+from dfs.mount.commit.lost_revisions import lost_error
+from dfs.mount.commit.outcome import Facts, Footprint, Outcome, Yielding, is_changed, outcome_of
+from dfs.mount.commit.services import Services
 from dfs.mount.handover.state import FileState
-from dfs.mount.remote.changes import Changes
+from dfs.mount.layout import Layout, layout_after
 from dfs.mount.remote.client import MountClient
-from dfs.mount.remote.committer import Committed
 from dfs.mount.remote.drafts import drafting
 from dfs.mount.remote.fencing import Scope, changing
-from dfs.mount.remote.lost_revisions import lost_error
 from dfs.mount.status import DIRTY_REVISION, GONE, NO_REVISION, Revision, revision_of
-from dfs.mount.truncation.history import NO_HISTORY, History
-from dfs.mount.truncation.layout import Layout, layout_after
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, NewAttributes
 from dfs.rules.inheritance import without_set_ids
@@ -87,7 +87,7 @@ class Commit:
         services: Services,
         node: Node,
         layers: Layers,
-        reader: Reader,
+        reader: Any,
         *,
         scope: Scope,
         update: Callable[..., object],
@@ -442,7 +442,7 @@ class Commit:
             sizes = layers.dirty.size if layers.has_ranges else 0, len(layers.appended.data)
             base, yields = layers.base, self._yielding() if layers.has_ranges else None
         with self._preparing():
-            self._client.committer.check_room(self._node.path, base, *sizes, yields=yields)
+            self._services.committer.check_room(self._node.path, base, *sizes, yields=yields)
 
     @contextmanager
     def _preparing(self) -> Iterator[None]:
@@ -474,7 +474,7 @@ class Commit:
             base, yields = self._layers.base, self._yielding()
         if yields and yields.footprint and revision_of(later) > self._mergeable:
             with suppress(DfsError):  # the next status or commit checks again
-                if not self._client.committer.has_conflict(self._node.path, base, yields.footprint):
+                if not self._services.committer.has_conflict(self._node.path, base, yields.footprint):
                     with self._layers.lock:
                         self._mergeable = max(self._mergeable, revision_of(later))
 
@@ -676,7 +676,7 @@ class Commit:
             is_guarded = bool(self._client.delegations.fence())
             self.base.require_records()
             with drafting(frozen.draft):
-                done = self._client.committer.apply(self._node.path, changes, self._services.chunk_size)
+                done = self._services.committer.apply(self._node.path, changes, self._services.chunk_size)
             if done.is_superseded:
                 saved_as = self.base.save_copy("superseded", frozen, done.status.path)
                 log.error("mount_changes_superseded", path=done.status.path, saved_as=saved_as)
@@ -776,7 +776,7 @@ class Commit:
         is_overwrite = 0 < base.size == frozen.kept and not self.history.tried_size
         if not is_overwrite or not done.is_alone or reader.newest_revision > done.status.version:
             return None
-        return self._client.reader_after(reader.file, self._node.path, frozen, done.status)
+        return self._client.core.download.successor(reader.file, self._node.path, done.status, changed_spans(frozen))
 
     def _set_base(self, status: FileStatus, file: DfsFile | None = None) -> None:
         """Continue from a revision that this mount has committed. The caller holds both locks."""

@@ -1,13 +1,13 @@
 """Tells whether a restore or a rejection has lost the base revision of an open file, and saves what depends on it."""
 
 from dfs import paths
+from dfs.mount.buffers.dirty_ranges import DirtyRanges
+from dfs.mount.buffers.layers import Layers
 from dfs.mount.cache.nodes import Node
-from dfs.mount.changes.dirty_ranges import DirtyRanges
-from dfs.mount.changes.outcome import Facts, Outcome, outcome_of
-from dfs.mount.data.layers import Layers
-from dfs.mount.data.services import Services
+from dfs.mount.commit.lost_revisions import lost_error
+from dfs.mount.commit.outcome import Facts, Outcome, outcome_of
+from dfs.mount.commit.services import Services
 from dfs.mount.remote.fencing import Scope
-from dfs.mount.remote.lost_revisions import lost_error
 from dfs.mount.status import Revision, revision_of
 from dfs.net.parts import Kind
 from dfs.runtime.log import get_logger
@@ -29,7 +29,7 @@ class BaseRevision:
         A base whose revision is later than the tail was checked against it, and is lost whenever the tail is.
         """
         serial = self.tail_serial
-        return serial > self._layers.base.version and self._client.committer.is_tail_lost(serial)
+        return serial > self._layers.base.version and self._services.committer.is_tail_lost(serial)
 
     @property
     def is_rejected(self) -> bool:
@@ -44,7 +44,7 @@ class BaseRevision:
         base, is_rejected = self._layers.base, self.is_rejected
         if is_rejected or self.are_records_lost():
             return outcome_of(Facts(base, None, is_rejected=is_rejected, is_lost=not is_rejected, yields=None))
-        return outcome_of(self._client.committer.facts(self._node.path, base))
+        return outcome_of(self._services.committer.facts(self._node.path, base))
 
     def require_kept(self) -> None:
         if self.outcome().is_stale:
@@ -56,7 +56,7 @@ class BaseRevision:
             raise lost_error(self._node.shown_path)
 
     def has_revision(self, revision: Revision) -> bool:
-        now = self._client.committer.facts(self._node.path, self._layers.base).now
+        now = self._services.committer.facts(self._node.path, self._layers.base).now
         return now is not None and revision_of(now) == revision
 
     def save_changes(self, *, is_superseded: bool) -> None:

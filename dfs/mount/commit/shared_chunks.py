@@ -3,8 +3,8 @@
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from dfs.mount.changes.commit_plan import Rules
-from dfs.mount.changes.dirty_ranges import Part
+from dfs.mount.buffers.dirty_ranges import Part
+from dfs.mount.commit.commit_plan import Rules
 from dfs.net.parts import HOLE_NUMBER, KEPT_NUMBER, NewChunk, NewExtent
 from dfs.rules.small_data import PACK_SIZE
 

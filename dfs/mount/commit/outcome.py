@@ -4,7 +4,7 @@ import enum
 from bisect import bisect_left
 from typing import NamedTuple
 
-from dfs.mount.changes.dirty_ranges import DirtyRanges
+from dfs.mount.buffers.dirty_ranges import DirtyRanges
 from dfs.net.messages import EditSummary
 from dfs.net.parts import FileStatus
 

@@ -8,8 +8,8 @@ meanwhile must first be traced back to their old chunks (`TraceExtents`).
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from dfs.mount.changes.dirty_ranges import Range
-from dfs.mount.truncation.layout import Extent, Layout
+from dfs.mount.buffers.dirty_ranges import Range
+from dfs.mount.layout import Extent, Layout
 
 
 class Replace(NamedTuple):

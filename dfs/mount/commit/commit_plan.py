@@ -12,7 +12,7 @@ A call with a filled gap or a hole would overwrite the data of another client, s
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
-from dfs.mount.changes.dirty_ranges import DirtyRanges, Part, Range
+from dfs.mount.buffers.dirty_ranges import DirtyRanges, Part, Range
 from dfs.net.messages import COMMIT_CHUNKS_MAX
 from dfs.net.parts import KEPT_EXTENTS_MAX
 

@@ -2,7 +2,7 @@
 
 from typing import Final, NamedTuple
 
-from dfs.mount.truncation.layout import Layout
+from dfs.mount.layout import Layout
 
 
 class History(NamedTuple):

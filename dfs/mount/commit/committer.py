@@ -8,11 +8,12 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from dfs import errors, paths
-from dfs.client.core import Core
 from dfs.client.parallel import Cancellation
 from dfs.client.write.sources import opened
 from dfs.client.write.upload import NO_CALL
-from dfs.mount.changes.commit_plan import (
+from dfs.mount.buffers.dirty_ranges import DirtyRanges, Part, Range
+from dfs.mount.commit.changes import Changes
+from dfs.mount.commit.commit_plan import (
     CONFLICTS_MAX,
     Rules,
     Write,
@@ -22,17 +23,14 @@ from dfs.mount.changes.commit_plan import (
     rules_for,
     uncommitted,
 )
-from dfs.mount.changes.dirty_ranges import DirtyRanges, Part, Range
-from dfs.mount.changes.outcome import Facts, Footprint, Outcome, Yielding, outcome_of
-from dfs.mount.changes.shared_chunks import store_parts
-from dfs.mount.handover.calls import CallJournal
+from dfs.mount.commit.lost_revisions import is_lost, is_number_lost, lost_error
+from dfs.mount.commit.outcome import Facts, Footprint, Outcome, Yielding, outcome_of
+from dfs.mount.commit.shared_chunks import store_parts
+from dfs.mount.commit.truncation.by_edits import commit_truncation
+from dfs.mount.commit.truncation.steps import LateTruncation, Steps, Truncated
 from dfs.mount.handover.local_copies import save_local_copy
-from dfs.mount.remote.changes import Changes
-from dfs.mount.remote.lost_revisions import is_lost, is_number_lost, lost_error
+from dfs.mount.remote.client import MountClient
 from dfs.mount.status import GONE, NOT_STORED, revision_of, with_mtime
-from dfs.mount.truncation.by_edits import commit_truncation
-from dfs.mount.truncation.steps import LateTruncation, Steps, Truncated
-from dfs.mount.write_back.router import Router
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, FileStatus, NewAttributes, NewChunk, NewExtent
 
@@ -78,18 +76,14 @@ def _first_call(changes: DirtyRanges, rules: Rules) -> list[Part]:
 
 
 class Committer:
-    """Thread-safe. `lookup` and `set_attributes` are those of `MountClient`."""
+    """Thread-safe."""
 
-    def __init__(
-        self,
-        core: Core,
-        journal: CallJournal | None,
-        write_back: Router,
-        lookup: Callable[[str], FileStatus],
-        set_attributes: Callable[..., FileStatus],
-    ) -> None:
-        self._core, self._journal, self._write_back = core, journal, write_back
-        self._lookup, self._set_attributes = lookup, set_attributes
+    def __init__(self, client: MountClient) -> None:
+        self._core = client.core
+        self._journal = client.journal
+        self._write_back = client.write_back
+        self._lookup = client.lookup
+        self._set_attributes = client.set_attributes
 
     def apply(self, path: str, wanted: Changes, chunk_size: int) -> Committed:
         """Store and commit the changes of a file.

@@ -8,16 +8,16 @@ from typing import Final
 from msgspec import structs
 
 from dfs.errors import DfsError, LimitExceeded
+from dfs.mount.buffers.dirty_ranges import DirtyRanges
+from dfs.mount.buffers.layers import Layers
 from dfs.mount.cache.nodes import Node
-from dfs.mount.changes.dirty_ranges import DirtyRanges
-from dfs.mount.changes.outcome import is_changed
-from dfs.mount.data.appenders import LogFile
-from dfs.mount.data.base_revision import BaseRevision
-from dfs.mount.data.layers import Layers
-from dfs.mount.data.services import Services
+from dfs.mount.commit.appenders import LogFile
+from dfs.mount.commit.base_revision import BaseRevision
+from dfs.mount.commit.lost_revisions import lost_error
+from dfs.mount.commit.outcome import is_changed
+from dfs.mount.commit.services import Services
 from dfs.mount.handover.calls import COMMIT
 from dfs.mount.remote.fencing import Scope, changing
-from dfs.mount.remote.lost_revisions import lost_error
 from dfs.mount.status import NO_REVISION, LastRecord, Revision, revision_of
 from dfs.net.parts import TIME_NOW, FileStatus, NewAttributes
 from dfs.runtime.log import get_logger
@@ -68,7 +68,7 @@ class AppendSender:
     def is_overtaken(self) -> bool:
         """Return whether another client has certainly changed the file since the base of the appended data."""
         appended, base = self._layers.appended, self._layers.base
-        if not appended.data or (now := self._client.committer.facts(self._node.path, base).now) is None:
+        if not appended.data or (now := self._services.committer.facts(self._node.path, base).now) is None:
             return False
         # Sealing a tail changes the revision, but not the size.
         if now.size == base.size and (self._base.tail_serial or not is_changed(base, now)):
@@ -91,7 +91,7 @@ class AppendSender:
             if status is None:
                 is_record = False
                 self._base.require_records()
-                status = self._client.committer.append_to(node.path, layers.base, data, layers.mtime_ns)
+                status = self._services.committer.append_to(node.path, layers.base, data, layers.mtime_ns)
         except DfsError as error:
             with layers.lock:
                 self._append_failed(error)

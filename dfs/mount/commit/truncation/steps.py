@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from typing import NamedTuple
 
-from dfs.mount.changes.dirty_ranges import DirtyRanges, Part, Range
-from dfs.mount.truncation.history import History
+from dfs.mount.buffers.dirty_ranges import DirtyRanges, Part, Range
+from dfs.mount.commit.history import History
 from dfs.net.parts import FileStatus
 
 

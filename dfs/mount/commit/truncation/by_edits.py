@@ -8,8 +8,8 @@ wrong guess would keep old bytes or overwrite an append.
 
 from dfs import errors
 from dfs.client.core import Core
-from dfs.mount.truncation.by_extents import TruncationByExtents, has_only_grown
-from dfs.mount.truncation.steps import LateTruncation, Steps, Truncated
+from dfs.mount.commit.truncation.by_extents import TruncationByExtents, has_only_grown
+from dfs.mount.commit.truncation.steps import LateTruncation, Steps, Truncated
 from dfs.net.parts import FileStatus
 
 

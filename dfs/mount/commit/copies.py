@@ -12,9 +12,10 @@ from typing import Final
 import msgspec
 
 from dfs import errors, paths
+from dfs.mount.buffers.dirty_ranges import RUN_OVERHEAD, DirtyRanges
+from dfs.mount.buffers.memory import Memory
 from dfs.mount.cache.nodes import Nodes
-from dfs.mount.changes.dirty_ranges import RUN_OVERHEAD, DirtyRanges
-from dfs.mount.data.memory import Memory
+from dfs.mount.commit.committer import Committer
 from dfs.mount.handover.local_copies import save_local_copy
 from dfs.mount.handover.state import WAITING_COPY, HandoverState
 from dfs.mount.remote.client import MountClient
@@ -59,8 +60,15 @@ class Copies:
     """Thread-safe."""
 
     def __init__(
-        self, client: MountClient, nodes: Nodes, handover: HandoverState, memory: Memory, chunk_size: int
+        self,
+        client: MountClient,
+        committer: Committer,
+        nodes: Nodes,
+        handover: HandoverState,
+        memory: Memory,
+        chunk_size: int,
     ) -> None:
+        self._committer = committer
         self._client, self._nodes, self._handover = client, nodes, handover
         self._memory, self._chunk_size = memory, chunk_size
         self._retry_lock, self._tried_s = threading.Lock(), time.monotonic()
@@ -88,7 +96,7 @@ class Copies:
             # The name is invalid in a deleted directory, or if the path gets too long. The writer's locks may be lost.
             with suppress(*GONE, errors.InvalidName, errors.AccessDenied), changing(None):
                 beside = paths.join(self._client.lookup(directory).path, paths.basename(path) or "unnamed")
-                return self._client.committer.store_in_trash(beside, label, base, ranges, self._chunk_size)
+                return self._committer.store_in_trash(beside, label, base, ranges, self._chunk_size)
         raise errors.NotFound("the mounted directory no longer exists, or the access key cannot write to it")
 
     # --- waiting copies -------------------------------------------------------------------------------------

@@ -19,8 +19,8 @@ from typing import Final, NamedTuple
 
 from dfs import paths
 from dfs.errors import DfsError, QuotaExceeded, is_out_of_space
+from dfs.mount.buffers.memory import Memory
 from dfs.mount.cache.nodes import Node
-from dfs.mount.data.memory import Memory
 from dfs.mount.remote.client import MountClient
 from dfs.net import messages as m
 from dfs.net.parts import QuotaStatus

@@ -6,12 +6,13 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Protocol
 
 from dfs.errors import DfsError
+from dfs.mount.buffers.memory import Memory
 from dfs.mount.cache.nodes import Node, Nodes
-from dfs.mount.data.abandoned import AbandonedFiles
-from dfs.mount.data.appenders import Appenders
-from dfs.mount.data.copies import Copies
-from dfs.mount.data.memory import Memory
-from dfs.mount.data.refusals import Refusals
+from dfs.mount.commit.abandoned import AbandonedFiles
+from dfs.mount.commit.appenders import Appenders
+from dfs.mount.commit.committer import Committer
+from dfs.mount.commit.copies import Copies
+from dfs.mount.commit.refusals import Refusals
 from dfs.mount.handover.state import HandoverState
 from dfs.mount.remote.client import MountClient
 from dfs.mount.remote.fencing import Scope
@@ -36,6 +37,7 @@ class Services:
     """`failed` holds each `Commit` that is `FAILED` or `LATE`."""
 
     client: MountClient
+    committer: Committer
     nodes: Nodes
     handover: HandoverState
     memory: Memory

@@ -14,15 +14,14 @@ commit. `has_changes` decides what programs see: a file with only a queued ctime
 import stat
 import threading
 import time
-from typing import Final
+from typing import Final, Protocol
 
 from msgspec import structs
 
-from dfs.mount.changes.authors import Author
-from dfs.mount.changes.dirty_ranges import DirtyRanges
-from dfs.mount.data.append_buffer import AppendBuffer
-from dfs.mount.data.memory import Memory
-from dfs.mount.handover.state import FileJournal
+from dfs.mount.buffers.append_buffer import AppendBuffer
+from dfs.mount.buffers.authors import Author
+from dfs.mount.buffers.dirty_ranges import DirtyRanges
+from dfs.mount.buffers.memory import Memory
 from dfs.mount.status import with_mtime
 from dfs.net.parts import FileStatus, NewAttributes
 
@@ -46,10 +45,19 @@ def merged(old: NewAttributes, new: NewAttributes) -> NewAttributes:
     )
 
 
+class Journal(Protocol):
+    """Records each change in the handover state. See `dfs.mount.handover.state.FileJournal`."""
+
+    def write(self, offset: int, data: memoryview, changes: DirtyRanges) -> None: ...
+    def truncate(self, size: int, *, keeps_base: bool = False) -> None: ...
+    def append(self, request: int, data: memoryview) -> None: ...
+    def save_state(self) -> None: ...
+
+
 class Layers:
     """`lock` guards all fields, and is never held during a call to the cluster. The caller of a method holds it."""
 
-    journal: FileJournal  # from `prepare_changes` on
+    journal: Journal  # from `prepare_changes` on
 
     def __init__(self, status: FileStatus, memory: Memory) -> None:
         self.lock = threading.Lock()
@@ -69,7 +77,7 @@ class Layers:
         self._memory = memory
         self._accounted = 0  # bytes counted in `_memory`
 
-    def prepare_changes(self, journal: FileJournal) -> None:
+    def prepare_changes(self, journal: Journal) -> None:
         """Call this once, before the first change."""
         self.journal, self.appended = journal, AppendBuffer(self.lock)
 

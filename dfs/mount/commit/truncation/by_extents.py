@@ -9,11 +9,11 @@ from collections.abc import Callable, Iterator, Sequence
 from dfs import errors
 from dfs.client.core import Core
 from dfs.client.write.upload import NO_CALL
-from dfs.mount.changes.commit_plan import CONFLICTS_MAX, uncommitted
-from dfs.mount.changes.dirty_ranges import DirtyRanges, Part, Range
-from dfs.mount.truncation.extent_comparison import Erase, Replace, resolve, resolve_again
-from dfs.mount.truncation.layout import Extent, Layout, layout_of
-from dfs.mount.truncation.steps import LateTruncation, Steps, Truncated
+from dfs.mount.buffers.dirty_ranges import DirtyRanges, Part, Range
+from dfs.mount.commit.commit_plan import CONFLICTS_MAX, uncommitted
+from dfs.mount.commit.truncation.extent_comparison import Erase, Replace, resolve, resolve_again
+from dfs.mount.commit.truncation.steps import LateTruncation, Steps, Truncated
+from dfs.mount.layout import Extent, Layout, layout_of
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, FileStatus, NewExtent
 from dfs.runtime.log import get_logger

@@ -1,0 +1,1 @@
+"""The uncommitted changes that an open file holds in memory. No cluster I/O."""

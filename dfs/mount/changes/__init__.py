@@ -1,1 +1,0 @@
-"""The uncommitted changes of a file, and the plan for committing them. No I/O."""

@@ -1,0 +1,1 @@
+"""The commit of an open file."""
