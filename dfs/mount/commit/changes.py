@@ -1,4 +1,4 @@
-"""What one commit of an open file consists of."""
+"""The input and the result of one commit of dirty ranges. No I/O."""
 
 from typing import NamedTuple
 
@@ -16,9 +16,19 @@ class Changes(NamedTuple):
     attributes: NewAttributes
     mtime_ns: int
     history: History = NO_HISTORY
-    yields: Yielding | None = None
+    yields: Yielding | None = None  # set if another client's later revision supersedes the changes
 
     @property
     def is_cut_conditional(self) -> bool:
         """Whether the changes include a truncation that applies only if the file is unchanged."""
         return self.history.is_cut_refused and self.history.emptied is None and self.ranges.kept < self.base.size
+
+
+class Committed(NamedTuple):
+    """The result of a commit. `is_alone`: no other client has changed the file since the commit's base revision."""
+
+    status: FileStatus
+    is_alone: bool
+    is_superseded: bool = False  # by `status`; the caller must save the changes
+    is_merged: bool = False  # the commit has met another client's write; `is_alone` is also false if in doubt
+    is_cut_skipped: bool = False  # see `Changes.is_cut_conditional`

@@ -12,7 +12,7 @@ from dfs.client.parallel import Cancellation
 from dfs.client.write.sources import opened
 from dfs.client.write.upload import NO_CALL
 from dfs.mount.buffers.dirty_ranges import DirtyRanges, Part, Range
-from dfs.mount.commit.changes import Changes
+from dfs.mount.commit.changes import Changes, Committed
 from dfs.mount.commit.commit_plan import (
     CONFLICTS_MAX,
     Rules,
@@ -33,16 +33,6 @@ from dfs.mount.remote.client import MountClient
 from dfs.mount.status import GONE, NOT_STORED, revision_of, with_mtime
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, FileStatus, NewAttributes, NewChunk, NewExtent
-
-
-class Committed(NamedTuple):
-    """The result of a commit. `is_alone`: no other client has changed the file since the commit's base revision."""
-
-    status: FileStatus
-    is_alone: bool
-    is_superseded: bool = False  # by `status`; the caller must save the changes
-    is_merged: bool = False  # the commit has met another client's write; `is_alone` is also false if in doubt
-    is_cut_skipped: bool = False  # see `Changes.is_cut_conditional`
 
 
 class _SupersededError(Exception):

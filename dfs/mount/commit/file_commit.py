@@ -32,9 +32,8 @@ from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.commit.access import may_join_commit
 from dfs.mount.commit.append_sender import AppendSender
 from dfs.mount.commit.base_revision import BaseRevision
-from dfs.mount.commit.changes import Changes
+from dfs.mount.commit.changes import Changes, Committed
 from dfs.mount.commit.commit_plan import changed_spans
-from dfs.mount.commit.committer import Committed
 from dfs.mount.commit.history import NO_HISTORY, History
 from dfs.mount.commit.lost_revisions import lost_error
 from dfs.mount.commit.outcome import Facts, Footprint, Outcome, Yielding, is_changed, outcome_of
