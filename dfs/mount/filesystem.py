@@ -28,7 +28,8 @@ from dfs.mount.handlers.open_directories import OpenDirectories
 from dfs.mount.handlers.open_files import Notify, OpenFiles
 from dfs.mount.handlers.rejections import RejectionReports
 from dfs.mount.handlers.sqlite_locks import is_spent_journal
-from dfs.mount.handover.state import HandoverState, MountNote
+from dfs.mount.handover.formats import MountNote
+from dfs.mount.handover.state import HandoverState
 from dfs.mount.options import CACHED_INODES
 from dfs.mount.remote.client import MountClient
 from dfs.mount.remote.delegations import DelegatingHolder

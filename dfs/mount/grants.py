@@ -17,7 +17,8 @@ from msgspec.structs import replace
 from dfs.errors import AccessDenied, DfsError
 from dfs.mount.access_key import OwnerMap
 from dfs.mount.cache.nodes import Node
-from dfs.mount.handover.state import HandoverState, MountNote
+from dfs.mount.handover.formats import MountNote
+from dfs.mount.handover.state import HandoverState
 from dfs.mount.remote.client import MountClient
 from dfs.mount.status import GONE
 from dfs.net.grants import Grants, KeyGrant

@@ -33,8 +33,9 @@ from dfs.master.state import commands
 from dfs.master.state.content.edits import EDITS_SIZE_MAX
 from dfs.mirror import pull
 from dfs.mount.fuse import protocol as k
+from dfs.mount.handover.formats import ABANDONED_FILE, CLUSTER_IDENTITY, WAITING_COPY
 from dfs.mount.handover.saved import STATE, SavedState
-from dfs.mount.handover.state import ABANDONED_FILE, CLUSTER_IDENTITY, WAITING_COPY, HandoverState
+from dfs.mount.handover.state import HandoverState
 from dfs.mount.options import MountOptions
 from dfs.mount.remote.client import MountClient
 from dfs.mount.supervisor import Held

@@ -30,7 +30,7 @@ PACKAGES = {  # package -> its prefix in the list
     "master": "master",
     "raft": "master",
     "chunk": "chunk",
-    "mount.handover.state": "mount",  # the handover state that a mount daemon leaves for its successor
+    "mount.handover.formats": "mount",  # the handover state that a mount daemon leaves for its successor
     "mount.handover.records": "mount",
     "mount.layout": "mount",
     "mount.commit.copies": "mount",

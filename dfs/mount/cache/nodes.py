@@ -28,7 +28,8 @@ from dfs.mount.cache.interest import ALWAYS, Interest
 from dfs.mount.cache.kernel_size import KernelSize
 from dfs.mount.fuse.barriers import Barriers
 from dfs.mount.fuse.protocol import ROOT
-from dfs.mount.handover.state import HandoverState, NodeNote
+from dfs.mount.handover.formats import NodeNote
+from dfs.mount.handover.state import HandoverState
 from dfs.mount.status import NO_REVISION, GrowingStatus, LastRecord, growing, is_growing, is_set_back
 from dfs.net.parts import FileStatus, Kind
 from dfs.net.stamps import VERSION_INFIX

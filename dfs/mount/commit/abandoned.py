@@ -11,7 +11,8 @@ from typing import NamedTuple
 from dfs import paths
 from dfs.errors import DfsError
 from dfs.mount.cache.nodes import Nodes
-from dfs.mount.handover.state import ABANDONED_FILE, HandoverState
+from dfs.mount.handover.formats import ABANDONED_FILE
+from dfs.mount.handover.state import HandoverState
 
 
 class _File(NamedTuple):

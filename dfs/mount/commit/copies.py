@@ -16,8 +16,9 @@ from dfs.mount.buffers.dirty_ranges import RUN_OVERHEAD, DirtyRanges
 from dfs.mount.buffers.memory import Memory
 from dfs.mount.cache.nodes import Nodes
 from dfs.mount.commit.committer import Committer
+from dfs.mount.handover.formats import WAITING_COPY
 from dfs.mount.handover.local_copies import save_local_copy
-from dfs.mount.handover.state import WAITING_COPY, HandoverState
+from dfs.mount.handover.state import HandoverState
 from dfs.mount.remote.client import MountClient
 from dfs.mount.remote.fencing import changing
 from dfs.mount.status import GONE, NOT_STORED

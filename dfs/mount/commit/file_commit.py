@@ -38,7 +38,7 @@ from dfs.mount.commit.history import NO_HISTORY, History
 from dfs.mount.commit.lost_revisions import lost_error
 from dfs.mount.commit.outcome import Facts, Footprint, Outcome, Yielding, is_changed, outcome_of
 from dfs.mount.commit.services import Services
-from dfs.mount.handover.state import FileState
+from dfs.mount.handover.formats import FileState
 from dfs.mount.layout import Layout, layout_after
 from dfs.mount.remote.client import MountClient
 from dfs.mount.remote.drafts import drafting

@@ -38,7 +38,8 @@ from dfs.mount.commit.file_commit import Commit, Savepoint, State, send_attribut
 from dfs.mount.commit.lost_revisions import is_distant
 from dfs.mount.commit.services import Services
 from dfs.mount.data.reader import Reader
-from dfs.mount.handover.state import APPENDED, RecoveredFile
+from dfs.mount.handover.file_journal import RecoveredFile
+from dfs.mount.handover.formats import APPENDED
 from dfs.mount.layout import Layout
 from dfs.mount.remote.client import status_of
 from dfs.mount.remote.fencing import UNKNOWN, Scope, Sessions

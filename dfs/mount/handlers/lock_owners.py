@@ -12,7 +12,8 @@ import time
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from dfs.mount.handover.state import HandoverState, LockOwnerNote
+from dfs.mount.handover.formats import LockOwnerNote
+from dfs.mount.handover.state import HandoverState
 from dfs.system.waits import Condition
 
 RELEASE_GAP_MAX_S: Final = 0.25  # how long a RELEASE that the kernel has queued may take to reach its handler

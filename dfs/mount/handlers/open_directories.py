@@ -19,9 +19,10 @@ from dfs.mount.cache.nodes import Listing, Node, Nodes
 from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.invalidation import Notification
 from dfs.mount.handlers.names import TRACKED_VALID_S, Handler, Names, os_error
+from dfs.mount.handover.formats import HandleNote
 from dfs.mount.handover.positions import DOTS, END, HASHED, Positions, offset_of
 from dfs.mount.handover.records import Record
-from dfs.mount.handover.state import HandleNote, HandoverState
+from dfs.mount.handover.state import HandoverState
 from dfs.mount.remote.client import MountClient
 from dfs.mount.status import is_growing
 from dfs.net.parts import FileStatus

@@ -42,8 +42,10 @@ from dfs.mount.fuse.credentials import (
 )
 from dfs.mount.handlers.names import DEVICES, PERMISSIONS, TRACKED_VALID_S, Handler, Names, os_error
 from dfs.mount.handover.calls import COMMIT
+from dfs.mount.handover.file_journal import RecoveredFile
+from dfs.mount.handover.formats import HandleNote
 from dfs.mount.handover.records import Record
-from dfs.mount.handover.state import HandleNote, HandoverState, RecoveredFile
+from dfs.mount.handover.state import HandoverState
 from dfs.mount.layout import Layout
 from dfs.mount.remote.client import MountClient, status_of
 from dfs.mount.remote.drafts import Draft

@@ -1,322 +1,58 @@
-"""The records from which a daemon restores the nodes, open handles, lock owners and dirty data of its predecessor.
-
-The record kinds and the structs are a compatibility surface: a running mount is upgraded by handing them to a daemon of
-a later release. Fields may only be appended, and unused ones keep their positions.
-"""
+"""The handover state, in which each part of a daemon saves what its successor needs, and finds it again."""
 
 import os
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from operator import attrgetter
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 
 from dfs.client.rpc.cluster_identity import ClusterIdentity
-from dfs.mount.access_key import OwnerMap
-from dfs.mount.buffers.dirty_ranges import RUN_OVERHEAD, DirtyRanges
 from dfs.mount.fuse import protocol as k
-from dfs.mount.handover.calls import COMMIT, CallJournal
+from dfs.mount.handover.calls import CallJournal
+from dfs.mount.handover.file_journal import CHANGE_KINDS, FileJournal, RecoveredFile, replay
+from dfs.mount.handover.formats import (
+    ABSENT,
+    APPENDED,
+    CLUSTER_IDENTITY,
+    DEFERRED_UNLOCK,
+    DELEGATION,
+    DEVICE_NUMBER,
+    HANDLE,
+    HELD_LOCKS,
+    LEASE,
+    LOCK_OWNER,
+    LOCKS,
+    MOUNT,
+    NODE,
+    OWED_UNLOCKS,
+    QUEUE_END,
+    REFUSAL,
+    STALE_PATH,
+    STATE,
+    DelegationNote,
+    FileState,
+    HandleNote,
+    HeldLocksNote,
+    LockOwnerNote,
+    MountNote,
+    NodeNote,
+)
 from dfs.mount.handover.records import Record, Records, make_memory
-from dfs.mount.layout import Layout
-from dfs.net.grants import KeyGrant
-from dfs.net.lock_ranges import Lock, LockKey
-from dfs.net.messages import Delegation
-from dfs.net.parts import FileLock, FileStatus, Kind, NewAttributes
-from dfs.rules.checksum import Buffer
+from dfs.net.parts import FileLock
 from dfs.rules.ids import new_session_id
 
-# Record kinds; 1, 2, 13 and 24 belong to the call journal. The key is a node ID or a handle.
-MOUNT: Final = 3
-NODE: Final = 4  # extra: the kernel's lookup count
-HANDLE: Final = 5  # extra: the request that opened it
-STATE: Final = 6  # of an open file; extra: changes with a lower sequence number are committed
-WRITTEN: Final = 7  # extra: the offset
-CUT: Final = 8  # a truncation; extra: the new size; it has a body if it removed no byte of the base
-WHOLE: Final = 9  # all dirty ranges; replaces the earlier changes
-APPENDED: Final = 10  # extra: the request
-SENDING: Final = 11  # extra: changes with a lower sequence number are being committed
-LOCKS: Final = 14  # the mount's lock holder ID
-ABSENT: Final = 15  # a long-lived negative dentry of the directory `key`
-LOCK_OWNER: Final = 16  # an owner that has locked through the handle `key`
-REFUSAL: Final = 17  # a request of the thread `key` that failed with ESTALE; extra: the request that ended its retry
-DELEGATION: Final = 18  # the key is its number
-HELD_LOCKS: Final = 19  # the locks on one file that are not delegated
-DEFERRED_UNLOCK: Final = 20  # an unlock that waits for a commit of the node `key`
-OWED_UNLOCKS: Final = 21  # the unlocks that have not reached the masters
-LEASE: Final = 22  # the ID under which the mount reports its open files
-QUEUED: Final = 25  # a deferred change (dfs.mount.write_back.queue); the key is its index
-QUEUE_END: Final = 26  # extra: the index of the next deferred change
-DELEGATE: Final = 27  # the ID of the mount's directory delegations
-REJECTIONS: Final = 28  # the deferred changes that the masters have rejected
-DEVICE_NUMBER: Final = 29  # of the mounted file system
-CLUSTER_IDENTITY: Final = 30  # as in `GetMasterStatusReply`
-ABANDONED_FILE: Final = 31  # the key is its inode; extra: the request that has reported it
-WAITING_COPY: Final = 32  # data that neither the trash nor the local disk has taken (dfs.mount.commit.copies)
-STALE_PATH: Final = 33  # a refusal of the thread `key` (dfs.mount.handlers.stale_paths); extra: the node
-_CHANGES: Final = (WRITTEN, CUT, WHOLE, APPENDED, SENDING)
-
-RELEASED_FEATURES: Final = 0x985054E069  # the FUSE features of a mount whose release did not record them
-RUN_SIZE: Final = 64 * 1024  # spare bytes in a record, so that small sequential writes can extend it
-WASTE_MAX: Final = 4 * 1024 * 1024  # a file's records are compacted beyond this plus twice its dirty bytes
-
 _encode: Final = msgspec.msgpack.Encoder().encode
-
-
-class MountNote(msgspec.Struct, array_like=True):
-    """What the mount has learned from the cluster, and the features negotiated with the kernel."""
-
-    root: FileStatus
-    chunk_size: int
-    # Earlier releases did not record them. Only a kernel with HAS_RESEND allows a handover, and it has the others too.
-    features: int = RELEASED_FEATURES
-    has_inodes: bool = False  # always written as true, for release 0.7.0, which otherwise addresses files by path
-    owners: OwnerMap | None = None  # for a mount with an access key
-    is_append_only: bool = False  # the access key has the write right nowhere
-    is_hard: bool = False
-    grants: tuple[KeyGrant, ...] = ()  # of the access key; release 0.7.0 recorded none
-
-
-class Orphan(msgspec.Struct, array_like=True):
-    """The type of an unused field."""
-
-    status: FileStatus
-    located: bytes
-
-
-class NodeNote(msgspec.Struct, array_like=True):
-    """The persistent fields of `dfs.mount.cache.nodes.Node`. `parent` is a node ID, or 0."""
-
-    parent: int
-    name: str
-    kind: Kind
-    inode: int
-    salt: int
-    place: str = ""  # unused
-    seen: tuple[str, tuple[int, ...]] | None = None  # unused
-    aliases: tuple[tuple[int, str], ...] = ()
-    path: str = ""  # of a stale node or a node in a snapshot
-    copy_inode: int = 0  # unused
-    orphan: Orphan | None = None  # unused
-
-
-class HandleNote(msgspec.Struct, array_like=True):
-    """An open handle. Only a file has a `status`. `pages`, `number` and `names` are unused."""
-
-    node: int
-    flags: int = 0
-    status: FileStatus | None = None
-    pages: tuple[tuple[int, str], ...] = ()
-    number: int = -1
-    names: tuple[str, ...] = ()
-    writers: tuple[int, ...] | None = None  # as in `FileState`, at the time of the open
-    is_stale: bool = False  # a restore has lost the revision that it used
-
-
-class LockOwnerNote(msgspec.Struct, array_like=True):
-    """The fields of `dfs.mount.handlers.lock_owners.Owner`."""
-
-    inode: int
-    owner: int
-    is_flock: bool
-
-
-class DelegationNote(msgspec.Struct, array_like=True):
-    """A lock delegation, and the `locks` that are held under it (dfs.mount.remote.delegations)."""
-
-    delegate: bytes
-    delegation: Delegation
-    locks: tuple[Lock, ...] = ()
-    returned: tuple[Lock, ...] | None = None  # the locks at the time when the mount began to return it
-    unlocks: tuple[FileLock, ...] = ()  # since then
-    has_dirty_data: bool = False  # data that was written under a lock may have outlived the last unlock
-    sessions: tuple[int, ...] = ()  # of the processes that have locked; earlier releases did not record them
-    has_double_tokens: bool = False  # always written as true, for release 0.7.0
-
-
-class HeldLocksNote(msgspec.Struct, array_like=True):
-    """The locks on one file that the masters have granted to `holder`, and the sessions that have taken them."""
-
-    key: LockKey
-    holder: bytes
-    sessions: tuple[int, ...]
-    locks: tuple[Lock, ...]
-
-
-class FileState(msgspec.Struct, array_like=True):
-    """The persistent fields of an open file (`Commit.state`). `is_deleted`, `located` and `pack` are unused."""
-
-    status: FileStatus
-    new: NewAttributes
-    mtime_us: int
-    is_deleted: bool = False
-    located: bytes = b""
-    record: tuple[bytes, int] | None = None
-    tried_size: int = 0
-    emptied: Layout | None = None
-    is_cut_refused: bool = False
-    mtime_rest_ns: int = 0
-    pack: tuple[int, int] | None = None
-    is_late: bool = False
-    is_guarded: bool = False
-    writers: tuple[int, ...] | None = None  # their sessions; earlier releases did not record them
-    tail_serial: int = 0
-    uncertain: tuple[int, int] | None = None  # the revision before an append whose outcome the masters cannot tell
-    clears_set_ids: bool = False  # the writes must not be stored while the file is setuid or setgid
-    empty_version: int = 0
-    is_uncertain: bool = True  # earlier releases did not record it
-    has_failed: bool = False
-    own_version: int = 0  # the last revision of a rewrite, which began when the writers created or emptied the file
-    is_overtaken: bool = False
-    truncated: Layout | None = None
-
-
-class RecoveredFile(NamedTuple):
-    """An open file as the previous daemon left it. See `dfs.mount.buffers.layers`."""
-
-    state: FileState
-    frozen: DirtyRanges | None
-    dirty: DirtyRanges
-    appended: bytes
-    replayed_size: int  # bytes of `appended` that were being committed
-    records: list[Record]
-
-
-class FileJournal:
-    """The journal of one open file's uncommitted changes. Not thread-safe."""
-
-    def __init__(self, records: Records, node: int, get_state: Callable[[], FileState]) -> None:
-        self._records = records
-        self._node = node
-        self._get_state = get_state
-        self._state: int | None = None  # this and the lists below hold slots
-        self._committed_below = 0
-        self._changes: list[int] = []
-        self._size = 0  # bytes in `_changes`
-        self._run_end = -1  # the file offset at which a write can extend the last record
-        self._committing: list[int] = []  # changes that are being committed
-        self._commit_sequence = 0  # the sequence number that separates them from later ones
-        self._has_whole = False  # `_changes` has a WHOLE record
-        self._answered: list[int] = []  # committed appends, whose WRITE requests the kernel may still resend
-
-    def resume(self, records: Iterable[Record]) -> None:
-        """Continue from the records of the previous daemon."""
-        for record in records:
-            if record.kind == STATE:
-                self._state, self._committed_below = record.slot, record.extra
-            elif record.kind == SENDING:
-                self._commit_sequence, self._committing = record.extra, [*self._changes, record.slot]
-                self._changes, self._size, self._has_whole = [], 0, False
-            else:
-                self._has_whole |= record.kind == WHOLE
-                self._changes.append(record.slot)
-                self._size += len(record.body)
-
-    def save_state(self) -> None:
-        """Record the file's state. This must precede its first change."""
-        if self._state is None and not self._commit_sequence:
-            self._committed_below = self._records.next_sequence()
-        before, self._state = (
-            self._state,
-            self._records.put(STATE, self._node, self._committed_below, _encode(self._get_state())),
-        )
-        if before is not None:
-            self._records.drop([before])
-
-    def refresh_state(self) -> None:
-        """Update the recorded state, if there is one, after another client has changed the base revision."""
-        if self._state is not None:
-            self.save_state()
-
-    def write(self, offset: int, data: Buffer, changes: DirtyRanges) -> None:
-        """Record a write that has already been applied to `changes`."""
-        if offset == self._run_end and self._records.extend(self._changes[-1], data):
-            self._size += len(data)
-        else:
-            self._add(WRITTEN, offset, data, RUN_SIZE if offset == self._run_end and len(data) < RUN_SIZE else 0)
-        self._run_end = offset + len(data)
-        has_too_many = RUN_OVERHEAD * len(self._changes) > 2 * changes.memory_size + WASTE_MAX  # tiny overwrites
-        if has_too_many or self._size > 2 * changes.written + WASTE_MAX:
-            self.replace(changes)
-
-    def truncate(self, size: int, *, keeps_base: bool = False) -> None:
-        """Record a truncation. With `keeps_base`, it must not shorten a base that grows before the replay."""
-        self._add(CUT, size, b"+" if keeps_base else b"")
-
-    def append(self, request: int, data: Buffer) -> None:
-        self._add(APPENDED, request, data)
-
-    def _add(self, kind: int, extra: int, data: Buffer = b"", room: int = 0) -> None:
-        if self._state is None:
-            self.save_state()
-        self._run_end = -1
-        self._changes.append(self._records.put(kind, self._node, extra, data, room=room))
-        self._size += len(data)
-
-    def replace(self, changes: DirtyRanges) -> None:
-        """Replace the recorded changes by one record, except for those that are being committed."""
-        if self._state is None:
-            self.save_state()
-        runs = changes.runs()
-        head = _encode((changes.kept, changes.size, [(start, len(run)) for start, run in runs], changes.base_size))
-        slot = self._records.put(0, self._node, len(head), head, room=changes.written)
-        for _, run in runs:
-            self._records.extend(slot, run)
-        self._records.set_kind(slot, WHOLE)
-        before, self._changes, self._size, self._run_end = self._changes, [slot], changes.written, -1
-        self._has_whole = True
-        self._records.drop(before)
-
-    # --- committing -----------------------------------------------------------------------------------------
-
-    def begin_commit(self) -> None:
-        """Record that all changes so far are being committed."""
-        if self._state is None:
-            self.save_state()
-        self._commit_sequence, self._run_end = self._records.next_sequence(), -1
-        self._committing, self._changes = (
-            [*self._changes, self._records.put(SENDING, self._node, self._commit_sequence)],
-            [],
-        )
-        self._size, self._has_whole = 0, False
-
-    @property
-    def commit_key(self) -> int:
-        """The key under which the calls of the current commit are journaled."""
-        return self._commit_sequence | COMMIT
-
-    def abort_commit(self, changes: DirtyRanges | None = None) -> None:
-        """Record that the commit failed. `changes` are its ranges, merged with the later ones."""
-        if not self._commit_sequence:
-            return
-        if changes is not None and self._has_whole:  # that record would hide the failed commit's changes
-            self.replace(changes)
-            self._records.drop(self._committing)
-            self._committing = []
-        else:
-            self._records.drop([self._committing.pop()])
-        self._changes, self._committing, self._commit_sequence, self._run_end = (
-            [*self._committing, *self._changes],
-            [],
-            0,
-            -1,
-        )
-
-    def end_commit(self, *, keeps_appends: bool = False) -> None:
-        """Record that the commit succeeded. `keeps_appends`: keep its records, to recognize a resent WRITE."""
-        self._committed_below = max(self._commit_sequence, self._committed_below)
-        self.save_state()
-        sent, self._committing, self._commit_sequence = self._committing, [], 0
-        self._records.drop(self._answered if keeps_appends else sent)
-        if keeps_appends:
-            self._answered = sent
-
-    def close(self) -> None:
-        """Drop all records of the file."""
-        slots = [self._state] if self._state is not None else []
-        self._records.drop([*slots, *self._committing, *self._changes, *self._answered])
-        self._state, self._committing, self._changes, self._answered, self._commit_sequence = None, [], [], [], 0
+_decode_mount: Final = msgspec.msgpack.Decoder(MountNote).decode
+_decode_node: Final = msgspec.msgpack.Decoder(NodeNote).decode
+_decode_handle: Final = msgspec.msgpack.Decoder(HandleNote).decode
+_decode_lock_owner: Final = msgspec.msgpack.Decoder(LockOwnerNote).decode
+_decode_held_locks: Final = msgspec.msgpack.Decoder(HeldLocksNote).decode
+_decode_file_lock: Final = msgspec.msgpack.Decoder(FileLock).decode
+_decode_file_locks: Final = msgspec.msgpack.Decoder(list[FileLock]).decode
+_decode_delegation: Final = msgspec.msgpack.Decoder(DelegationNote).decode
 
 
 class HandoverState:
@@ -510,62 +246,10 @@ class HandoverState:
         """Return the open files that have a journal, by node ID."""
         states = {record.key: record for record in self.latest(STATE)}
         changes: defaultdict[int, list[Record]] = defaultdict(list)
-        for record in sorted((r for kind in _CHANGES for r in self._found.pop(kind, ())), key=lambda r: r.number):
+        for record in sorted((r for kind in CHANGE_KINDS for r in self._found.pop(kind, ())), key=lambda r: r.number):
             state = states.get(record.key)
             if state is None or record.number < state.extra:
                 self.records.drop([record.slot])  # it is committed
             else:
                 changes[record.key].append(record)
-        return {node: _replay(state, changes[node]) for node, state in states.items()}
-
-
-def _replay(state: Record, records: list[Record]) -> RecoveredFile:
-    """Replay the ordered records of a file."""
-    known = _decode_state(state.body)
-    changes, frozen = DirtyRanges(known.status.size), None
-    appended, replayed_size = bytearray(), 0
-    for record in records:
-        if record.kind == SENDING:
-            replayed_size = len(appended)
-            if changes.is_dirty:
-                frozen, changes = changes, DirtyRanges(changes.size)
-        elif record.kind == WRITTEN:
-            changes.write(record.extra, record.body)
-        elif record.kind == CUT and record.body and record.extra < changes.kept:
-            base_size = changes.base_size
-            changes.rebase(record.extra)
-            changes.truncate(record.extra)
-            changes.rebase(base_size)
-        elif record.kind == CUT:
-            changes.truncate(record.extra)
-        elif record.kind == APPENDED:
-            appended += record.body
-        else:
-            appended.clear()
-            changes = _whole(known.status.size if frozen is None else frozen.size, record)
-    return RecoveredFile(known, frozen, changes, bytes(appended), replayed_size, [state, *records])
-
-
-def _whole(base_size: int, record: Record) -> DirtyRanges:
-    """Return the changes of a WHOLE record on top of a base, whose size may have changed since it was written."""
-    kept, size, runs, *recorded = msgspec.msgpack.decode(record.body[: record.extra])
-    changes = DirtyRanges(recorded[0] if recorded else base_size)  # earlier releases did not record the size
-    changes.truncate(kept)
-    changes.truncate(size)
-    at = record.extra
-    for start, length in runs:
-        changes.write(start, record.body[at : at + length])
-        at += length
-    changes.rebase(base_size)
-    return changes
-
-
-_decode_mount: Final = msgspec.msgpack.Decoder(MountNote).decode
-_decode_node: Final = msgspec.msgpack.Decoder(NodeNote).decode
-_decode_handle: Final = msgspec.msgpack.Decoder(HandleNote).decode
-_decode_lock_owner: Final = msgspec.msgpack.Decoder(LockOwnerNote).decode
-_decode_held_locks: Final = msgspec.msgpack.Decoder(HeldLocksNote).decode
-_decode_file_lock: Final = msgspec.msgpack.Decoder(FileLock).decode
-_decode_file_locks: Final = msgspec.msgpack.Decoder(list[FileLock]).decode
-_decode_delegation: Final = msgspec.msgpack.Decoder(DelegationNote).decode
-_decode_state: Final = msgspec.msgpack.Decoder(FileState).decode
+        return {node: replay(state, changes[node]) for node, state in states.items()}

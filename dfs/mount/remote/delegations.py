@@ -26,7 +26,8 @@ from typing import Final, Protocol
 
 from dfs import errors
 from dfs.client.calls.locks import PAUSE_MIN_S, RENEWAL_WAIT_S
-from dfs.mount.handover.state import DelegationNote, HandoverState
+from dfs.mount.handover.formats import DelegationNote
+from dfs.mount.handover.state import HandoverState
 from dfs.mount.remote.client import MountClient
 from dfs.mount.remote.fencing import (
     UNKNOWN,

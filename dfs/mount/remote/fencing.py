@@ -25,7 +25,8 @@ import msgspec
 
 from dfs.client.calls.locks import HolderListener, LockHolder, OwnerKey, owner_key
 from dfs.mount.buffers.authors import Author, current_uid
-from dfs.mount.handover.state import HandoverState, HeldLocksNote
+from dfs.mount.handover.formats import HeldLocksNote
+from dfs.mount.handover.state import HandoverState
 from dfs.net.lock_ranges import Lock, LockKey, with_lock, without_range
 from dfs.net.messages import ANY_SESSION
 from dfs.net.parts import FileLock

@@ -10,7 +10,8 @@ from typing import Final
 
 import msgspec
 
-from dfs.mount.handover.state import QUEUE_END, QUEUED, HandoverState
+from dfs.mount.handover.formats import QUEUE_END, QUEUED
+from dfs.mount.handover.state import HandoverState
 from dfs.net import messages as m
 
 _encode: Final = msgspec.msgpack.Encoder().encode

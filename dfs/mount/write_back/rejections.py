@@ -14,7 +14,8 @@ import msgspec
 from dfs.errors import Fenced
 from dfs.mount.cache.nodes import Nodes
 from dfs.mount.fuse.protocol import RESENT
-from dfs.mount.handover.state import REJECTIONS, HandoverState
+from dfs.mount.handover.formats import REJECTIONS
+from dfs.mount.handover.state import HandoverState
 from dfs.mount.write_back.queue import Queued
 
 REMEMBERED_MAX: Final = 20_000  # marks, and revisions; the oldest are forgotten

@@ -16,7 +16,8 @@ from msgspec.structs import replace
 from dfs import errors, paths
 from dfs.client.core import Core
 from dfs.client.write.upload import NO_CALL
-from dfs.mount.handover.state import DELEGATE, HandoverState
+from dfs.mount.handover.formats import DELEGATE
+from dfs.mount.handover.state import HandoverState
 from dfs.mount.status import GONE
 from dfs.mount.write_back.batches import Batches
 from dfs.mount.write_back.delegate import Delegate, DelegateNote, lease_s

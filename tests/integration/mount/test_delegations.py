@@ -20,8 +20,9 @@ from dfs.master.state.queries.listings import stat_path
 from dfs.mount.filesystem import Filesystem
 from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.error_numbers import error_number
+from dfs.mount.handover.formats import HELD_LOCKS
 from dfs.mount.handover.records import make_memory
-from dfs.mount.handover.state import HELD_LOCKS, HandoverState
+from dfs.mount.handover.state import HandoverState
 from dfs.mount.remote import delegations
 from dfs.net import messages as m
 from dfs.net.lock_ranges import LockKey

@@ -8,7 +8,7 @@ import pytest
 
 from dfs.mount.feed import ChangeFeed
 from dfs.mount.fuse import protocol as k
-from dfs.mount.handover.state import MountNote
+from dfs.mount.handover.formats import MountNote
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.mount.daemon import Server, copy
 from tests.support.mount.machine import Machine

@@ -10,7 +10,7 @@ import pytest
 
 import dfs.mount.handlers.lock_owners
 from dfs.mount.fuse import protocol as k
-from dfs.mount.handover.state import LOCK_OWNER
+from dfs.mount.handover.formats import LOCK_OWNER
 from dfs.net import messages as m
 from dfs.net.parts import LOCK_END
 from dfs.testing.cluster import wait_until

@@ -195,7 +195,7 @@ def test_a_successor_that_plans_other_calls_applies_each_range_once(
 
 
 def test_tiny_overwrites_do_not_accumulate_handover_records(mount: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dfs.mount.handover.state.WASTE_MAX", 16 * KIB)
+    monkeypatch.setattr("dfs.mount.handover.file_journal.WASTE_MAX", 16 * KIB)
     handle = opened(mount, 0)
     before = mount.handover.records._end
     for _ in range(5000):

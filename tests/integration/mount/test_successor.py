@@ -81,7 +81,7 @@ def test_a_mutation_is_applied_once_wherever_the_daemon_dies(
 
 
 def test_dirty_data_survives_a_daemon_crash(first: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dfs.mount.handover.state.WASTE_MAX", 64)
+    monkeypatch.setattr("dfs.mount.handover.file_journal.WASTE_MAX", 64)
     _, handle = first.create("f")
     first.write(handle, b"a" * 1000)
     first.ask(k.Flush(handle))
@@ -158,7 +158,7 @@ def test_the_mode_of_an_open_file_survives_a_crash(first: Server) -> None:
 
 
 def test_the_data_of_a_failed_commit_survives_a_crash(first: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dfs.mount.handover.state.WASTE_MAX", 0)
+    monkeypatch.setattr("dfs.mount.handover.file_journal.WASTE_MAX", 0)
     _, handle = first.create("f")
     first.write(handle, b"abc")
 

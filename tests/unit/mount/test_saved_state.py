@@ -10,9 +10,10 @@ import pytest
 from dfs.client import ClusterAccess
 from dfs.errors import StorageCorrupt
 from dfs.mount import earlier_mounts
+from dfs.mount.handover.formats import QUEUED
 from dfs.mount.handover.records import make_memory
 from dfs.mount.handover.saved import STATE, SavedState, saved_directories
-from dfs.mount.handover.state import QUEUED, HandoverState
+from dfs.mount.handover.state import HandoverState
 from dfs.mount.options import MountOptions
 from dfs.mount.supervisor import Held
 from dfs.mount.task import Task

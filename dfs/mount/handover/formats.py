@@ -1,0 +1,156 @@
+"""The kinds of the records in the handover state, and the structs that their bodies hold.
+
+From these records a daemon restores the nodes, open handles, lock owners and dirty data of its predecessor. They are a
+compatibility surface: a running mount is upgraded by handing them to a daemon of a later release. Fields may only be
+appended, and unused ones keep their positions.
+"""
+
+from typing import Final
+
+import msgspec
+
+from dfs.mount.access_key import OwnerMap
+from dfs.mount.layout import Layout
+from dfs.net.grants import KeyGrant
+from dfs.net.lock_ranges import Lock, LockKey
+from dfs.net.messages import Delegation
+from dfs.net.parts import FileLock, FileStatus, Kind, NewAttributes
+
+# Record kinds; 1, 2, 13 and 24 belong to the call journal. The key is a node ID or a handle.
+MOUNT: Final = 3
+NODE: Final = 4  # extra: the kernel's lookup count
+HANDLE: Final = 5  # extra: the request that opened it
+STATE: Final = 6  # of an open file; extra: changes with a lower sequence number are committed
+WRITTEN: Final = 7  # extra: the offset
+CUT: Final = 8  # a truncation; extra: the new size; it has a body if it removed no byte of the base
+WHOLE: Final = 9  # all dirty ranges; replaces the earlier changes
+APPENDED: Final = 10  # extra: the request
+SENDING: Final = 11  # extra: changes with a lower sequence number are being committed
+LOCKS: Final = 14  # the mount's lock holder ID
+ABSENT: Final = 15  # a long-lived negative dentry of the directory `key`
+LOCK_OWNER: Final = 16  # an owner that has locked through the handle `key`
+REFUSAL: Final = 17  # a request of the thread `key` that failed with ESTALE; extra: the request that ended its retry
+DELEGATION: Final = 18  # the key is its number
+HELD_LOCKS: Final = 19  # the locks on one file that are not delegated
+DEFERRED_UNLOCK: Final = 20  # an unlock that waits for a commit of the node `key`
+OWED_UNLOCKS: Final = 21  # the unlocks that have not reached the masters
+LEASE: Final = 22  # the ID under which the mount reports its open files
+QUEUED: Final = 25  # a deferred change (dfs.mount.write_back.queue); the key is its index
+QUEUE_END: Final = 26  # extra: the index of the next deferred change
+DELEGATE: Final = 27  # the ID of the mount's directory delegations
+REJECTIONS: Final = 28  # the deferred changes that the masters have rejected
+DEVICE_NUMBER: Final = 29  # of the mounted file system
+CLUSTER_IDENTITY: Final = 30  # as in `GetMasterStatusReply`
+ABANDONED_FILE: Final = 31  # the key is its inode; extra: the request that has reported it
+WAITING_COPY: Final = 32  # data that neither the trash nor the local disk has taken (dfs.mount.commit.copies)
+STALE_PATH: Final = 33  # a refusal of the thread `key` (dfs.mount.handlers.stale_paths); extra: the node
+
+RELEASED_FEATURES: Final = 0x985054E069  # the FUSE features of a mount whose release did not record them
+
+
+class MountNote(msgspec.Struct, array_like=True):
+    """What the mount has learned from the cluster, and the features negotiated with the kernel."""
+
+    root: FileStatus
+    chunk_size: int
+    # Earlier releases did not record them. Only a kernel with HAS_RESEND allows a handover, and it has the others too.
+    features: int = RELEASED_FEATURES
+    has_inodes: bool = False  # always written as true, for release 0.7.0, which otherwise addresses files by path
+    owners: OwnerMap | None = None  # for a mount with an access key
+    is_append_only: bool = False  # the access key has the write right nowhere
+    is_hard: bool = False
+    grants: tuple[KeyGrant, ...] = ()  # of the access key; release 0.7.0 recorded none
+
+
+class Orphan(msgspec.Struct, array_like=True):
+    """The type of an unused field."""
+
+    status: FileStatus
+    located: bytes
+
+
+class NodeNote(msgspec.Struct, array_like=True):
+    """The persistent fields of `dfs.mount.cache.nodes.Node`. `parent` is a node ID, or 0."""
+
+    parent: int
+    name: str
+    kind: Kind
+    inode: int
+    salt: int
+    place: str = ""  # unused
+    seen: tuple[str, tuple[int, ...]] | None = None  # unused
+    aliases: tuple[tuple[int, str], ...] = ()
+    path: str = ""  # of a stale node or a node in a snapshot
+    copy_inode: int = 0  # unused
+    orphan: Orphan | None = None  # unused
+
+
+class HandleNote(msgspec.Struct, array_like=True):
+    """An open handle. Only a file has a `status`. `pages`, `number` and `names` are unused."""
+
+    node: int
+    flags: int = 0
+    status: FileStatus | None = None
+    pages: tuple[tuple[int, str], ...] = ()
+    number: int = -1
+    names: tuple[str, ...] = ()
+    writers: tuple[int, ...] | None = None  # as in `FileState`, at the time of the open
+    is_stale: bool = False  # a restore has lost the revision that it used
+
+
+class LockOwnerNote(msgspec.Struct, array_like=True):
+    """The fields of `dfs.mount.handlers.lock_owners.Owner`."""
+
+    inode: int
+    owner: int
+    is_flock: bool
+
+
+class DelegationNote(msgspec.Struct, array_like=True):
+    """A lock delegation, and the `locks` that are held under it (dfs.mount.remote.delegations)."""
+
+    delegate: bytes
+    delegation: Delegation
+    locks: tuple[Lock, ...] = ()
+    returned: tuple[Lock, ...] | None = None  # the locks at the time when the mount began to return it
+    unlocks: tuple[FileLock, ...] = ()  # since then
+    has_dirty_data: bool = False  # data that was written under a lock may have outlived the last unlock
+    sessions: tuple[int, ...] = ()  # of the processes that have locked; earlier releases did not record them
+    has_double_tokens: bool = False  # always written as true, for release 0.7.0
+
+
+class HeldLocksNote(msgspec.Struct, array_like=True):
+    """The locks on one file that the masters have granted to `holder`, and the sessions that have taken them."""
+
+    key: LockKey
+    holder: bytes
+    sessions: tuple[int, ...]
+    locks: tuple[Lock, ...]
+
+
+class FileState(msgspec.Struct, array_like=True):
+    """The persistent fields of an open file (`Commit.state`). `is_deleted`, `located` and `pack` are unused."""
+
+    status: FileStatus
+    new: NewAttributes
+    mtime_us: int
+    is_deleted: bool = False
+    located: bytes = b""
+    record: tuple[bytes, int] | None = None
+    tried_size: int = 0
+    emptied: Layout | None = None
+    is_cut_refused: bool = False
+    mtime_rest_ns: int = 0
+    pack: tuple[int, int] | None = None
+    is_late: bool = False
+    is_guarded: bool = False
+    writers: tuple[int, ...] | None = None  # their sessions; earlier releases did not record them
+    tail_serial: int = 0
+    uncertain: tuple[int, int] | None = None  # the revision before an append whose outcome the masters cannot tell
+    clears_set_ids: bool = False  # the writes must not be stored while the file is setuid or setgid
+    empty_version: int = 0
+    is_uncertain: bool = True  # earlier releases did not record it
+    has_failed: bool = False
+    own_version: int = 0  # the last revision of a rewrite, which began when the writers created or emptied the file
+    is_overtaken: bool = False
+    truncated: Layout | None = None
