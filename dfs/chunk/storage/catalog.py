@@ -202,7 +202,8 @@ class ReplicaCatalog:
         return lost
 
     def _drop_entry(self, handle: ChunkHandle) -> None:
-        """Remove a replica from the index and report it as removed. The caller holds the lock."""
+        """Remove a replica from the index and report it as removed."""
+        assert self._lock.locked()
         entry = self.index.pop(handle, None)
         if entry is not None:
             if handle in self.stranded:  # its removal was reported when it was found corrupt

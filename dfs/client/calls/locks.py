@@ -115,7 +115,8 @@ class LockHolder(Caller):
                 self._needs_fetch = False
 
     def _start_renewer(self) -> None:
-        """Start the thread that renews the locks' lease, unless it is running. The caller holds `_lock`."""
+        """Start the thread that renews the locks' lease, unless it is running."""
+        assert self._lock.locked()
         if self._renewer is None:
             renewer = threading.Thread(target=self._renew, name="dfs-locks", daemon=True)
             renewer.start()  # may fail at the thread limit, so assign afterwards
@@ -223,7 +224,7 @@ class LockHolder(Caller):
             self._start_renewer()
 
     def _set_owed(self, owed: list[FileLock]) -> None:
-        """The caller holds `_lock`."""
+        assert self._lock.locked()
         self._owed = owed
         self.listener.on_owe(owed)
 
@@ -297,7 +298,7 @@ class LockHolder(Caller):
                 self._set_renewed(sent_s)
 
     def _set_renewed(self, sent_s: float) -> None:
-        """The caller holds `_lock`."""
+        assert self._lock.locked()
         self._renewed_s, self._awaited_s, self._is_suspect = sent_s, None, False
         self._lock.notify_all()
 

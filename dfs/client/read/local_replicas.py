@@ -204,10 +204,11 @@ class LocalReplicas:
         return {server for server, _ in self._held.copy()}
 
     def _start_watcher(self) -> list[SharedFd]:
-        """Start the thread that closes unused replica files, unless it is running. The caller holds the lock.
+        """Start the thread that closes unused replica files, unless it is running.
 
         If the thread cannot be started, evict and return all cached files.
         """
+        assert self._lock.locked()
         if self._watcher is None and not self._is_closed:
             watcher = threading.Thread(target=self._watch, name="dfs-let-go", daemon=True)
             try:
@@ -237,7 +238,8 @@ class LocalReplicas:
                 log.exception("let_go_failed")
 
     def _report_reads(self) -> None:
-        """Report the bytes read to each server whose connection is idle. The caller holds the lock."""
+        """Report the bytes read to each server whose connection is idle."""
+        assert self._lock.locked()
         for server_id, channel in self._channels.items():
             if (counter := self._unreported.get(server_id)) and (size := counter.size):
                 counter.size -= size
@@ -245,17 +247,16 @@ class LocalReplicas:
                     channel.send(ReportLocalReads(size), Deadline.after(REPORT_TIMEOUT_S))
 
     def _open_channels(self) -> set[ServerId]:
-        """Drop connections that chunk servers have closed; return the remaining servers. The caller holds the lock."""
+        """Drop connections that chunk servers have closed; return the remaining servers."""
+        assert self._lock.locked()
         ended = [server for server, channel in self._channels.items() if _has_ended(channel)]
         for server in ended:
             self._channels.pop(server).close()
         return set(self._channels)
 
     def _evict(self, oldest_s: float, ended: set[ServerId]) -> list[SharedFd]:
-        """Evict and return replica files that are idle, deleted or of the stopped servers in `ended`.
-
-        The caller holds the lock.
-        """
+        """Evict and return replica files that are idle, deleted or of the stopped servers in `ended`."""
+        assert self._lock.locked()
         keys = [
             key
             for key, replica in self._held.items()

@@ -267,7 +267,8 @@ class DfsFile(io.RawIOBase):
         return left if size is None or size < 0 else min(size, left)
 
     def _sequential_readahead(self) -> ReadAhead | None:
-        """Return the readahead state if this read is sequential, else None. The caller holds the lock."""
+        """Return the readahead state if this read is sequential, else None."""
+        assert self._lock.locked()
         if self._ahead is not None and self._ahead.position != self._position:
             self._stop_readahead()
         if self._ahead is None and self._position == self._last_end:

@@ -275,7 +275,8 @@ class ChannelPool:
             old.close()
 
     def _evict_older(self, oldest: float) -> list[Channel]:
-        """Remove and return the connections that became idle before the time `oldest`. The caller holds the lock."""
+        """Remove and return the connections that became idle before the time `oldest`."""
+        assert self._lock.locked()
         taken = [channel for channels in self._idle.values() for since, channel in channels if since < oldest]
         self._idle = {
             key: fresh

@@ -63,10 +63,11 @@ class HandshakeQueue:
         return max(waiter.began_s, self._succeeded_s) + waiter.timeout_s
 
     def _grant(self, *, is_after_failure: bool = False) -> None:
-        """Give the free turns to waiters in order of arrival. The caller holds the lock.
+        """Give the free turns to waiters in order of arrival.
 
         After a failure, the waiter with the most time left goes first: the oldest would have too little to finish.
         """
+        assert self._lock.locked()
         while self._waiters and len(self._connecting) < HANDSHAKES_MAX:
             waiter = max(self._waiters, key=self._expiry_s) if is_after_failure else self._waiters[0]
             self._connecting.add(waiter)

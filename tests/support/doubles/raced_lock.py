@@ -28,6 +28,9 @@ class RacedLock:
     def __exit__(self, *_error: object) -> None:
         self._lock.release()
 
+    def locked(self) -> bool:
+        return self._lock.locked()
+
     def race(self, work: Callable[[], object]) -> None:
         """Run `work` in another thread, and wait until it blocks on the lock or finishes."""
         pool = ThreadPoolExecutor(1)

@@ -544,11 +544,12 @@ class VolumeSet:
         return max(0, self._ballast.size() - BALLAST_SIZE)
 
     def _urgency(self, volume: Volume) -> tuple[bool, bool, int, int]:
-        """Return a volume file's compaction priority; the greatest goes first. The caller holds the lock.
+        """Return a volume file's compaction priority; the greatest goes first.
 
         Volumes with superseded records come first, then those without live replicas and with the fewest tombstones to
         move, because a full disk has little space for moved records.
         """
+        assert self._lock.locked()
         number, is_empty = volume.name.number, not volume.replica_count
         tombstones = sum(n for target, n in volume.tombstones.items() if target != number and target in self._volumes)
         return volume.has_outdated, is_empty, -tombstones if is_empty else 0, volume.end - volume.live
