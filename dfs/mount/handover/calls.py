@@ -1,15 +1,19 @@
 """A journal of the mutations that a daemon sends, which makes them exactly-once across a daemon crash.
 
-Each call is recorded before it is sent, and its reply before it is used. A successor runs the same operation from the
-start: a request that the kernel resends, or a commit that was in flight. Calls that match recorded ones get the
-recorded reply, or are resent under their original call ID, for which the masters return the original reply. The same
-daemon does this after a commit whose outcome is unknown.
+An *operation* is a FUSE request or the commit of a file, and makes any number of *calls* to the masters. Each call is
+recorded before it is sent, and its reply before it is used. The records are dropped when the operation ends.
+
+A successor runs an unfinished operation again from the start: a request that the kernel resends, or a commit that was
+in flight. A call that repeats a recorded one gets the recorded reply. If there is none, the recorded call is resent
+under its original call ID, for which the masters return the original reply. A daemon also replays its own calls in this
+way, after a commit whose outcome is unknown.
 """
 
 import threading
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass
 from typing import Final
 
 import msgspec
@@ -23,14 +27,16 @@ from dfs.runtime.clock import Deadline
 from dfs.runtime.log import get_logger
 
 # Record kinds
-CALL: Final = 1  # key: the operation
+CALL: Final = 1  # key: the operation; extra: the type code
 REPLY: Final = 2  # key: the slot of the call; extra: the type code, and RESENT
 BEGUN: Final = 13  # key: the operation; extra: how many daemons have started it
 DEFERRED: Final = 24  # a call and its local reply; key: the operation; extra: its index in the write-back queue
+
 COMMIT: Final = 1 << 63  # in the key of an operation: it is a commit, not a FUSE request
-RESENT: Final = 1 << 32  # this error answered a resend, so an earlier attempt may have been applied
+RESENT: Final = 1 << 32  # in a REPLY: this error answered a resend, so an earlier attempt may have been applied
+
 _PATH_FIELDS: Final = ("path", "source", "target")
-_MATCHED_FIELDS: Final = ("offset", "size", "name", "is_same_content")
+_MATCHED_FIELDS: Final = ("offset", "size", "name", "is_same_content")  # see `_signature`
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode_deferred: Final = msgspec.msgpack.Decoder(list[tuple[int, msgspec.Raw]]).decode
@@ -38,37 +44,40 @@ _decode_deferred: Final = msgspec.msgpack.Decoder(list[tuple[int, msgspec.Raw]])
 log = get_logger(__name__)
 
 
+@dataclass(slots=True, eq=False)
 class _Call:
-    """A recorded call, its reply if one arrived, and the slots of their records."""
+    """A recorded call, and its reply if one arrived."""
 
-    __slots__ = ("message", "reply", "slots", "was_resent")
-
-    def __init__(self, message: m.Message, reply: m.Message | None, slots: list[int], was_resent: bool = False) -> None:
-        self.message, self.reply, self.slots, self.was_resent = message, reply, slots, was_resent
+    message: m.Message
+    reply: m.Message | None
+    slots: list[int]  # of the call's record, and then of the reply's
+    was_resent: bool = False  # see `RESENT`
 
 
 class _Operation:
-    """A context in which a thread's calls are recorded. `pending`: recorded calls that were not replayed yet."""
+    """One attempt at an operation, as a context in which the calls of a thread are recorded."""
 
     __slots__ = ("_is_resent", "_journal", "_outer", "is_replayed", "key", "pending", "sent", "slots")
 
     def __init__(self, journal: CallJournal, key: int, *, is_resent: bool) -> None:
-        self._journal, self.key, self._is_resent = journal, key, is_resent
-        self._outer: _Operation | None = None
+        self._journal = journal
+        self.key = key
+        self._is_resent = is_resent
+        self._outer: _Operation | None = None  # the operation in which this one is nested
         self.is_replayed = False  # the last call got its reply in an earlier attempt
-        self.pending: list[_Call] = []
-        self.sent: list[_Call] = []
-        self.slots: list[int] = []
+        self.pending: list[_Call] = []  # the calls of earlier attempts that this one has not repeated yet
+        self.sent: list[_Call] = []  # the calls of this attempt, whether new or repeated
+        self.slots: list[int] = []  # of all its records
 
     def __enter__(self) -> int:
         self._outer = self._journal.begin(self)
         return self._journal.count_attempt(self) if self._is_resent else 0
 
-    def __exit__(self, kind: object, *_error: object) -> None:
-        self._journal.end(self, self._outer, has_failed=kind is not None)
+    def __exit__(self, error_type: object, *_error: object) -> None:
+        self._journal.end(self, self._outer, has_failed=error_type is not None)
 
     def take(self, message: m.Message) -> _Call | None:
-        """Return the first pending call that `message` repeats."""
+        """Move the first pending call that `message` repeats to `sent`, and return it."""
         for index, call in enumerate(self.pending):
             if _signature(call.message) == _signature(message):
                 self.sent.append(call)
@@ -78,7 +87,8 @@ class _Operation:
 
     def add(self, message: m.Message, slot: int) -> _Call:
         """Add a new call whose record is in `slot`."""
-        call, self.is_replayed = _Call(message, None, [slot]), False
+        call = _Call(message, None, [slot])
+        self.is_replayed = False
         self.sent.append(call)
         self.slots.append(slot)
         return call
@@ -89,6 +99,16 @@ class _Operation:
         self.slots.remove(call.slots[0])
         return call.slots
 
+    @property
+    def is_refused(self) -> bool:
+        """Whether the masters have refused the last call.
+
+        A replayed error does not count, because the earlier attempt went on after it.
+        """
+        if not self.sent or self.is_replayed:
+            return False
+        return isinstance(self.sent[-1].reply, m.ErrorReply)
+
 
 class _PerThread(threading.local):
     operation: _Operation | None = None  # the innermost one
@@ -97,15 +117,17 @@ class _PerThread(threading.local):
 def _signature(message: m.Message) -> tuple[object, ...]:
     """Return what identifies a call within one operation.
 
-    Paths do not: the same file may have been addressed by another path before a rename or an upgrade. An earlier
-    release renames a file to itself to seal its tail. A merged write starts at the same offset as its first region.
+    Paths are left out, because the same file may have been addressed by another path before a rename or an upgrade.
     """
-    length = _length(message) if isinstance(message, m.WriteRange) else 0
+    # A merged write starts at the same offset as its first region, and differs only in its length.
+    length = sum(extent.length for extent in message.extents) if isinstance(message, m.WriteRange) else 0
+    # An earlier release renames a file to itself to seal its tail, which must not pass for a real rename.
     is_seal = isinstance(message, m.Rename) and message.source == message.target
-    return type(message), length, is_seal, *(getattr(message, name, None) for name in _MATCHED_FIELDS)
+    fields = [getattr(message, name, None) for name in _MATCHED_FIELDS]
+    return type(message), length, is_seal, *fields
 
 
-def _resent(sent: m.Message, wanted: m.Message) -> m.Message:
+def _updated_for_retry(sent: m.Message, wanted: m.Message) -> m.Message:
     """Return an unanswered call of a commit with the attributes that its retry wants.
 
     A chmod that has returned an error must not take effect with the retry, which may follow other clients' changes.
@@ -122,35 +144,47 @@ def _paths(message: m.Message) -> list[str]:
     return [getattr(message, name, "") for name in _PATH_FIELDS]
 
 
-def _length(message: m.WriteRange) -> int:
-    return sum(extent.length for extent in message.extents)
+def _recovered_call(record: Record, reply: Record | None) -> _Call:
+    """Decode a CALL record, and the REPLY record that names its slot."""
+    message = m.decode(record.extra, record.body)
+    if reply is None or reply.number < record.number:  # an older reply is that of an earlier call in the same slot
+        return _Call(message, reply=None, slots=[record.slot])
+    return _Call(
+        message,
+        reply=m.decode(reply.extra & ~RESENT, reply.body),
+        slots=[record.slot, reply.slot],
+        was_resent=bool(reply.extra & RESENT),
+    )
+
+
+def _recovered_deferred_call(record: Record) -> _Call:
+    message, reply = (m.decode(type_code, bytes(body)) for type_code, body in _decode_deferred(record.body))
+    return _Call(message, reply, slots=[record.slot])
 
 
 class CallJournal(Interceptor):
-    """Thread-safe."""
+    """Records and replays the calls that each thread makes within `recording`. Thread-safe."""
 
     def __init__(self, records: Records, found: list[Record], queue_end: int = 0) -> None:
-        """`found`: the records of earlier daemons, oldest first. A call from `queue_end` on was never deferred."""
+        """`found` has the records of earlier daemons, oldest first.
+
+        `queue_end` is the end of their write-back queue. A deferred call from that index on never entered the queue.
+        """
         self._records = records
         self._local = _PerThread()
-        self._pending: defaultdict[int, list[_Call]] = defaultdict(list)
+        self._pending: defaultdict[int, list[_Call]] = defaultdict(list)  # the calls to replay, by operation
         self._begun = {record.key: record for record in found if record.kind == BEGUN}
         replies = {record.key: record for record in found if record.kind == REPLY}
         for record in found:
-            if record.kind == DEFERRED and record.extra < queue_end:
-                sent, answered = (m.decode(code, bytes(header)) for code, header in _decode_deferred(record.body))
-                self._pending[record.key].append(_Call(sent, answered, [record.slot]))
+            if record.kind == CALL:
+                self._pending[record.key].append(_recovered_call(record, replies.get(record.slot)))
             elif record.kind == DEFERRED:
-                records.drop([record.slot])
-            if record.kind != CALL:
-                continue
-            reply, slots = replies.pop(record.slot, None), [record.slot]
-            if reply is not None and reply.number < record.number:  # of an earlier call in the same slot
-                reply = None
-            answer = None if reply is None else m.decode(reply.extra & ~RESENT, reply.body)
-            slots += [] if reply is None else [reply.slot]
-            was_resent = reply is not None and bool(reply.extra & RESENT)
-            self._pending[record.key].append(_Call(m.decode(record.extra, record.body), answer, slots, was_resent))
+                if record.extra < queue_end:
+                    self._pending[record.key].append(_recovered_deferred_call(record))
+                else:
+                    records.drop([record.slot])
+
+    # --- operations -----------------------------------------------------------------------------------------
 
     @property
     def keys(self) -> set[int]:
@@ -166,9 +200,13 @@ class CallJournal(Interceptor):
 
     @contextmanager
     def unrecorded(self) -> Iterator[None]:
-        """Do not record this thread's calls in the block. For idempotent calls that a successor derives from the state
-        of a file: it might skip one, and then mistake its record for that of a later call."""
-        operation, self._local.operation = self._local.operation, None
+        """Do not record this thread's calls in the block.
+
+        This is for idempotent calls that a successor derives from the state of a file. It might skip one, and then
+        mistake its record for that of a later call.
+        """
+        operation = self._local.operation
+        self._local.operation = None
         try:
             yield
         finally:
@@ -176,78 +214,31 @@ class CallJournal(Interceptor):
 
     def begin(self, operation: _Operation) -> _Operation | None:
         """Make an operation this thread's current one; return the outer one."""
-        if self._pending and (pending := self._pending.pop(operation.key, None)):
-            operation.pending = pending
-            operation.slots = [slot for call in pending for slot in call.slots]
-        outer, self._local.operation = self._local.operation, operation
+        if operation.key in self._pending:
+            operation.pending = self._pending.pop(operation.key, [])
+            operation.slots = [slot for call in operation.pending for slot in call.slots]
+        outer = self._local.operation
+        self._local.operation = operation
         return outer
 
     def count_attempt(self, operation: _Operation) -> int:
         """Record that one more daemon has started an operation; return how many did before."""
         begun = self._begun.pop(operation.key, None)
-        count = 1 if begun is None else begun.extra + 1
-        operation.slots = [self._records.put(BEGUN, operation.key, count), *operation.slots]
-        self._records.drop([] if begun is None else [begun.slot])
+        count = 1 if begun is None else begun.extra + 1  # the first daemon does not record its attempt
+        slot = self._records.put(BEGUN, operation.key, count)
+        operation.slots = [slot, *operation.slots]
+        if begun is not None:
+            self._records.drop([begun.slot])
         return count
 
     def end(self, operation: _Operation, outer: _Operation | None, *, has_failed: bool) -> None:
         """Drop the records of a finished operation. Keep those of a commit with an unanswered call for a replay."""
-        is_unanswered, self._local.operation = has_failed and self.is_unanswered, outer
+        is_unanswered = has_failed and self.is_unanswered
+        self._local.operation = outer
         if operation.key & COMMIT and is_unanswered:
             self._pending[operation.key] = operation.sent + operation.pending
         elif operation.slots:
             self._records.drop(reversed(operation.slots))  # replies first: a call without one is merely resent
-
-    @property
-    def is_unanswered(self) -> bool:
-        """Whether the current operation, which has failed, does not know the outcome of one of its calls.
-
-        That includes a recorded call that its replay has not reached, unless the masters refused an earlier step.
-        """
-        if (operation := self._local.operation) is None:
-            return False
-        is_refused = bool(operation.sent) and isinstance(operation.sent[-1].reply, m.ErrorReply)
-        is_refused &= not operation.is_replayed  # the earlier attempt went on after that error
-        return any(call.reply is None for call in operation.sent) or (bool(operation.pending) and not is_refused)
-
-    @property
-    def last_status(self) -> FileStatus | None:
-        """The status in the last reply of the current operation that has one."""
-        return self._last_success()[1]
-
-    @property
-    def last_success(self) -> m.Message | None:
-        """The call that has returned `last_status`."""
-        return self._last_success()[0]
-
-    def _last_success(self) -> tuple[m.Message | None, FileStatus | None]:
-        for call in reversed([] if (operation := self._local.operation) is None else operation.sent):
-            if isinstance(call.reply, m.StatReply):
-                return call.message, call.reply.status
-        return None, None
-
-    @property
-    def pending(self) -> list[m.Message]:
-        """The recorded calls of the current operation that were not replayed yet."""
-        operation = self._local.operation
-        return [call.message for call in operation.pending] if operation is not None and operation.pending else []
-
-    def has_recorded(self, message: m.Message) -> bool:
-        """Return whether a call repeats a recorded one of the current operation."""
-        return any(_signature(sent) == _signature(message) for sent in self.pending)
-
-    def record_deferred(self, message: m.Message, reply: m.Message, index: int) -> None:
-        """Record a call that was answered locally. It counts once the write-back queue has the change `index`."""
-        if (operation := self._local.operation) is not None:
-            body = _encode(((message.type_code, message), (reply.type_code, reply)))
-            operation.add(message, self._records.put(DEFERRED, operation.key, index, body)).reply = reply
-
-    def take_deferred(self, message: m.Message) -> m.Message | None:
-        """Return the recorded reply if a call repeats one that was answered locally, and so has no call ID."""
-        sent = next((sent for sent in self.pending if _signature(sent) == _signature(message)), None)
-        if self._local.operation is None or not isinstance(sent, m.Mutation) or sent.call.sequence:
-            return None
-        return call.reply if (call := self._local.operation.take(message)) else None
 
     def forget(self, keys: Iterable[int]) -> None:
         """Drop the records of operations that will not be replayed."""
@@ -257,23 +248,90 @@ class CallJournal(Interceptor):
             if (begun := self._begun.pop(key, None)) is not None:
                 self._records.drop([begun.slot])
 
+    # --- the current operation of this thread ---------------------------------------------------------------
+
+    @property
+    def is_unanswered(self) -> bool:
+        """Whether the current operation, which has failed, does not know the outcome of one of its calls.
+
+        That includes a recorded call that its replay has not reached, unless the masters refused an earlier step.
+        """
+        operation = self._local.operation
+        if operation is None:
+            return False
+        if any(call.reply is None for call in operation.sent):
+            return True
+        return bool(operation.pending) and not operation.is_refused
+
+    @property
+    def last_status(self) -> FileStatus | None:
+        """The status in the last reply of the current operation that has one."""
+        _, status = self._last_success()
+        return status
+
+    @property
+    def last_success(self) -> m.Message | None:
+        """The call that has returned `last_status`."""
+        message, _ = self._last_success()
+        return message
+
+    def _last_success(self) -> tuple[m.Message | None, FileStatus | None]:
+        if (operation := self._local.operation) is not None:
+            for call in reversed(operation.sent):
+                if isinstance(call.reply, m.StatReply):
+                    return call.message, call.reply.status
+        return None, None
+
+    @property
+    def pending(self) -> list[m.Message]:
+        """The recorded calls of the current operation that were not replayed yet."""
+        operation = self._local.operation
+        if operation is None or not operation.pending:
+            return []
+        return [call.message for call in operation.pending]
+
+    def has_recorded(self, message: m.Message) -> bool:
+        """Return whether a call repeats a recorded one of the current operation."""
+        return any(_signature(recorded) == _signature(message) for recorded in self.pending)
+
+    # --- calls that write-back answers locally --------------------------------------------------------------
+
+    def record_deferred(self, message: m.Message, reply: m.Message, index: int) -> None:
+        """Record a call that was answered locally. It counts once the write-back queue has the change `index`."""
+        if (operation := self._local.operation) is not None:
+            body = _encode(((message.type_code, message), (reply.type_code, reply)))
+            slot = self._records.put(DEFERRED, operation.key, index, body)
+            call = operation.add(message, slot)
+            call.reply = reply
+
+    def take_deferred(self, message: m.Message) -> m.Message | None:
+        """Return the recorded reply if a call repeats one that was answered locally."""
+        operation = self._local.operation
+        if operation is None:
+            return None
+        matches = (recorded for recorded in self.pending if _signature(recorded) == _signature(message))
+        repeated = next(matches, None)
+        was_deferred = isinstance(repeated, m.Mutation) and not repeated.call.sequence  # it never got a call ID
+        if not was_deferred:
+            return None
+        call = operation.take(message)
+        return None if call is None else call.reply
+
+    # --- calls to the masters -------------------------------------------------------------------------------
+
     def wrap_send(self, send: Send) -> Send:
         """Return a version of `send` that records new calls and replays recorded ones."""
 
         def journaled(message: m.Message, deadline: Deadline) -> tuple[m.Message, bool]:
-            if (operation := self._local.operation) is None:
+            operation = self._local.operation
+            if operation is None:
                 return send(message, deadline)
-            while operation.pending and (call := operation.take(message)) is not None:
-                is_resent = call.reply is None
-                if is_resent:
-                    log.info("mount_call_again", call=type(message).__name__)
-                    call.message = _resent(call.message, message) if operation.key & COMMIT else call.message
-                reply = (
-                    self._send(send, operation, call, deadline, is_resent=True)[0] if call.reply is None else call.reply
-                )
-                if not isinstance(reply, m.ErrorReply) or _paths(call.message) == _paths(message):
-                    return reply, is_resent or call.was_resent  # a failure at another path says nothing about this one
-            call = operation.add(message, self._records.put(CALL, operation.key, message.type_code, m.encode(message)))
+            if operation.pending:
+                replayed = self._replay(send, operation, message, deadline)
+                if replayed is not None:
+                    return replayed
+            slot = self._records.put(CALL, operation.key, message.type_code, m.encode(message))
+            call = operation.add(message, slot)
             try:
                 return self._send(send, operation, call, deadline)
             except DfsError as error:
@@ -283,13 +341,34 @@ class CallJournal(Interceptor):
 
         return journaled
 
+    def _replay(
+        self, send: Send, operation: _Operation, message: m.Message, deadline: Deadline
+    ) -> tuple[m.Message, bool] | None:
+        """Return the result of the recorded call that `message` repeats, as `send` would, or None for a new call."""
+        while (call := operation.take(message)) is not None:
+            if call.reply is None:
+                log.info("mount_call_again", call=type(message).__name__)
+                if operation.key & COMMIT:
+                    call.message = _updated_for_retry(call.message, message)
+                reply, _ = self._send(send, operation, call, deadline, is_resent=True)
+                was_resent = True
+            else:
+                reply = call.reply
+                was_resent = call.was_resent
+            has_failed_elsewhere = isinstance(reply, m.ErrorReply) and _paths(call.message) != _paths(message)
+            if not has_failed_elsewhere:  # a failure at another path says nothing about this one
+                return reply, was_resent
+        return None
+
     def _send(
         self, send: Send, operation: _Operation, call: _Call, deadline: Deadline, *, is_resent: bool = False
     ) -> tuple[m.Message, bool]:
+        """Send a recorded call, and record its reply."""
         reply, was_resent = send(call.message, deadline)
         call.was_resent = (is_resent or was_resent) and isinstance(reply, m.ErrorReply)
-        code = reply.type_code | (RESENT if call.was_resent else 0)
-        slot = self._records.put(REPLY, call.slots[0], code, m.encode(reply))
-        call.reply, call.slots = reply, [*call.slots, slot]
+        extra = reply.type_code | (RESENT if call.was_resent else 0)
+        slot = self._records.put(REPLY, call.slots[0], extra, m.encode(reply))
+        call.reply = reply
+        call.slots = [*call.slots, slot]
         operation.slots.append(slot)
         return reply, was_resent

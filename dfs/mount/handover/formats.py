@@ -1,8 +1,11 @@
 """The kinds of the records in the handover state, and the structs that their bodies hold.
 
-From these records a daemon restores the nodes, open handles, lock owners and dirty data of its predecessor. They are a
-compatibility surface: a running mount is upgraded by handing them to a daemon of a later release. Fields may only be
-appended, and unused ones keep their positions.
+From these records a daemon restores the nodes, open handles, lock owners and dirty data of its predecessor. Besides its
+kind and its body, a record has two numbers, `key` and `extra` (dfs.mount.handover.records). The structs are encoded as
+MessagePack arrays.
+
+All of this is a compatibility surface: a running mount is upgraded by handing the records to a daemon of a later
+release. Fields may only be appended, and unused ones keep their positions.
 """
 
 from typing import Final
@@ -16,34 +19,48 @@ from dfs.net.lock_ranges import Lock, LockKey
 from dfs.net.messages import Delegation
 from dfs.net.parts import FileLock, FileStatus, Kind, NewAttributes
 
-# Record kinds; 1, 2, 13 and 24 belong to the call journal. The key is a node ID or a handle.
-MOUNT: Final = 3
-NODE: Final = 4  # extra: the kernel's lookup count
-HANDLE: Final = 5  # extra: the request that opened it
-STATE: Final = 6  # of an open file; extra: changes with a lower sequence number are committed
-WRITTEN: Final = 7  # extra: the offset
+# The kinds 1, 2, 13 and 24 belong to dfs.mount.handover.calls, and 23 to dfs.mount.handover.positions.
+
+# The mount as a whole
+MOUNT: Final = 3  # body: `MountNote`
+LEASE: Final = 22  # body: the ID under which the mount reports its open files
+DEVICE_NUMBER: Final = 29  # body: that of the mounted file system
+CLUSTER_IDENTITY: Final = 30  # extra: the identity, as in `GetMasterStatusReply`
+
+# What the kernel references
+NODE: Final = 4  # key: the node ID; extra: the kernel's lookup count; body: `NodeNote`
+HANDLE: Final = 5  # key: the handle; extra: the request that opened it; body: `HandleNote`
+ABSENT: Final = 15  # a long-lived negative dentry; key: the directory's node ID; body: the name
+
+# Requests that failed with ESTALE, which the kernel retries. The key is the calling thread.
+REFUSAL: Final = 17  # extra: the request that ended its retry; body: the request that failed
+STALE_PATH: Final = 33  # the path was stale; extra: the node ID; body: the name
+
+# The journal of an open file (dfs.mount.handover.file_journal). The key is the node ID.
+STATE: Final = 6  # extra: changes with a lower sequence number are committed; body: `FileState`
+WRITTEN: Final = 7  # extra: the offset; body: the data
 CUT: Final = 8  # a truncation; extra: the new size; it has a body if it removed no byte of the base
-WHOLE: Final = 9  # all dirty ranges; replaces the earlier changes
-APPENDED: Final = 10  # extra: the request
+WHOLE: Final = 9  # all dirty ranges, which replace the earlier changes; extra: the size of the index before the data
+APPENDED: Final = 10  # extra: the request; body: the data
 SENDING: Final = 11  # extra: changes with a lower sequence number are being committed
-LOCKS: Final = 14  # the mount's lock holder ID
-ABSENT: Final = 15  # a long-lived negative dentry of the directory `key`
-LOCK_OWNER: Final = 16  # an owner that has locked through the handle `key`
-REFUSAL: Final = 17  # a request of the thread `key` that failed with ESTALE; extra: the request that ended its retry
-DELEGATION: Final = 18  # the key is its number
-HELD_LOCKS: Final = 19  # the locks on one file that are not delegated
-DEFERRED_UNLOCK: Final = 20  # an unlock that waits for a commit of the node `key`
-OWED_UNLOCKS: Final = 21  # the unlocks that have not reached the masters
-LEASE: Final = 22  # the ID under which the mount reports its open files
-QUEUED: Final = 25  # a deferred change (dfs.mount.write_back.queue); the key is its index
+
+# Changes that could not be applied
+ABANDONED_FILE: Final = 31  # key: its inode; extra: the request that has reported it
+WAITING_COPY: Final = 32  # data that neither the trash nor the local disk has taken (dfs.mount.commit.copies)
+
+# File locks
+LOCKS: Final = 14  # body: the mount's lock holder ID
+LOCK_OWNER: Final = 16  # key: the handle through which the owner has locked; body: `LockOwnerNote`
+DELEGATION: Final = 18  # key: its number; body: `DelegationNote`
+HELD_LOCKS: Final = 19  # the locks on one file that are not delegated; body: `HeldLocksNote`
+DEFERRED_UNLOCK: Final = 20  # an unlock that waits for a commit; key: the node ID; body: `FileLock`
+OWED_UNLOCKS: Final = 21  # body: the unlocks that have not reached the masters
+
+# Write-back (dfs.mount.write_back)
+QUEUED: Final = 25  # a deferred change; key: its index in the queue
 QUEUE_END: Final = 26  # extra: the index of the next deferred change
 DELEGATE: Final = 27  # the ID of the mount's directory delegations
 REJECTIONS: Final = 28  # the deferred changes that the masters have rejected
-DEVICE_NUMBER: Final = 29  # of the mounted file system
-CLUSTER_IDENTITY: Final = 30  # as in `GetMasterStatusReply`
-ABANDONED_FILE: Final = 31  # the key is its inode; extra: the request that has reported it
-WAITING_COPY: Final = 32  # data that neither the trash nor the local disk has taken (dfs.mount.commit.copies)
-STALE_PATH: Final = 33  # a refusal of the thread `key` (dfs.mount.handlers.stale_paths); extra: the node
 
 RELEASED_FEATURES: Final = 0x985054E069  # the FUSE features of a mount whose release did not record them
 

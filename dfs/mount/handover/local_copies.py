@@ -1,4 +1,8 @@
-"""Keeps uncommitted data on the local disk if it can be neither applied nor stored in the trash."""
+"""Keeps uncommitted data on the local disk if it can be neither applied nor stored in the trash.
+
+Each copy is a sparse file in `copies_directory()`. It stays until the user removes it; `dfs mount` and `dfs umount`
+warn of it until then.
+"""
 
 import errno
 import os
@@ -14,8 +18,9 @@ from dfs.mount.buffers.dirty_ranges import DirtyRanges
 from dfs.mount.handover.saved import copies_directory, sync_parents
 from dfs.runtime.log import get_logger
 
-_BLOCK_SIZE: Final = 4096
-_PARTIAL: Final = ".partial"
+_BLOCK_SIZE: Final = 4096  # of the local file system
+_STAT_BLOCK_SIZE: Final = 512  # the unit of `st_blocks`
+_PARTIAL: Final = ".partial"  # the suffix of a copy that is being written
 _lock: Final = threading.Lock()  # a copy counts towards the limit before the next one starts
 
 log = get_logger(__name__)
@@ -24,8 +29,9 @@ log = get_logger(__name__)
 def save_local_copy(path: str, ranges: DirtyRanges) -> bool:
     """Store what the trash would have at `path` in a sparse file, and log its name. Return whether it is durable."""
     try:
+        name = paths.to_local(paths.basename(path))
         with _lock:
-            file = _create(copies_directory(), paths.to_local(paths.basename(path)), ranges)
+            file = _create(copies_directory(), name, ranges)
     except OSError as error:
         log.error("mount_changes_not_copied", path=path, reason=str(error))
         return False
@@ -35,9 +41,10 @@ def save_local_copy(path: str, ranges: DirtyRanges) -> bool:
 
 def _create(directory: Path, name: str, ranges: DirtyRanges) -> Path:
     _require_local(directory)
-    directory.mkdir(0o700, parents=True, exist_ok=True)
-    _require_room(directory, ranges.written + 2 * _BLOCK_SIZE * len(ranges.runs()))
-    fd, draft = tempfile.mkstemp(_PARTIAL, "", directory)
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    padding = 2 * _BLOCK_SIZE * len(ranges.runs())  # each end of a run may take a whole block
+    _require_room(directory, ranges.written + padding)
+    fd, draft = tempfile.mkstemp(suffix=_PARTIAL, prefix="", dir=directory)
     file = Path(draft)
     try:
         _write(fd, ranges)
@@ -52,16 +59,22 @@ def _create(directory: Path, name: str, ranges: DirtyRanges) -> Path:
 
 
 def _require_local(directory: Path) -> None:
-    """A daemon that writes to its own mount could wait for itself."""
-    points = {mount.mount_point for mount in device.mounts()}
-    if points.intersection(directory.parents) or points.intersection(Path(os.path.realpath(directory)).parents):
+    """Raise `OSError` for a directory on a dfs mount: a daemon that writes to its own mount could wait for itself."""
+    mount_points = {mount.mount_point for mount in device.mounts()}
+
+    def is_on_mount(path: Path) -> bool:
+        return not mount_points.isdisjoint(path.parents)
+
+    # Resolving the path accesses it, so the path as given is checked first.
+    if is_on_mount(directory) or is_on_mount(Path(os.path.realpath(directory))):
         raise OSError(errno.EXDEV, "the directory is on a dfs mount", str(directory))
 
 
 def _require_room(directory: Path, size: int) -> None:
-    """Leave at least as much free space as the copies use, because no quota limits them."""
-    used = sum(512 * file.lstat().st_blocks for file in directory.iterdir())
-    if used + size > shutil.disk_usage(directory).free - size:
+    """Raise `OSError` unless a new copy leaves as much free space as all copies use. No quota limits them."""
+    used_after = size + sum(_STAT_BLOCK_SIZE * file.lstat().st_blocks for file in directory.iterdir())
+    free_after = shutil.disk_usage(directory).free - size
+    if used_after > free_after:
         raise OSError(errno.ENOSPC, "the copies would use more space than they leave free", str(directory))
 
 

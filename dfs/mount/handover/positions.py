@@ -18,7 +18,11 @@ from typing import Final
 from dfs import paths
 from dfs.mount.handover.state import HandoverState
 
-REPLY: Final = 23  # the record kind. Body: a count, the offsets and the names; extra: the handle that pins it, or 0
+# The kind of the record of a READDIR reply. Its body has a count, the offsets, and the names joined by slashes. Its
+# `extra` is the handle that pins it, or `_UNPINNED`.
+REPLY: Final = 23
+_UNPINNED: Final = 0
+
 DOTS: Final = 2  # the offset of "..", after which the entries begin; that of "." is 1
 HASHED: Final = 1 << 62  # the lowest hash
 END: Final = (1 << 63) - 1  # the offset of the last entry, so that reaching the end needs no record
@@ -29,62 +33,84 @@ _WORD: Final = struct.Struct("=Q")
 
 def offset_of(name: bytes) -> int:
     """Return the offset at which a listing continues after a name."""
-    return HASHED + int.from_bytes(blake2b(name, digest_size=8).digest(), "little") % (END - HASHED)
+    digest = blake2b(name, digest_size=8).digest()
+    return HASHED + int.from_bytes(digest, "little") % (END - HASHED)
 
 
 class Positions:
-    """The names in recent READDIR replies. The last reply of an open handle is never evicted. Thread-safe."""
+    """The names in recent READDIR replies. Thread-safe.
+
+    Each open handle pins its last reply. The other replies are evicted, oldest first, beyond `RECORDED_SIZE_MAX`.
+    """
 
     def __init__(self, handover: HandoverState) -> None:
         self._records = handover.records
         self._lock = threading.Lock()
-        self._replies: OrderedDict[int, bytes] = OrderedDict()  # by slot, oldest first
-        self._size = 0
-        self._last: dict[int, tuple[int, bytes]] = {}  # by open handle: the slot and the body of its last reply
+        self._pinned: dict[int, tuple[int, bytes]] = {}  # by open handle: the slot and the body of its last reply
+        self._unpinned: OrderedDict[int, bytes] = OrderedDict()  # bodies by slot, oldest first
+        self._unpinned_size = 0
         for record in handover.latest(REPLY):
-            self._add(record.extra, record.slot, bytes(record.body))
-            if not record.extra:
-                self._retire(0)
+            handle = record.extra
+            self._pin(handle, record.slot, bytes(record.body))
+            if handle == _UNPINNED:
+                self._unpin(handle)
 
     def record(self, handle: int, offsets: Sequence[int], names: Sequence[bytes]) -> None:
         """Record names with their offsets. This must precede the reply that contains them."""
         body = struct.pack(f"={1 + len(offsets)}Q", len(offsets), *offsets) + b"/".join(names)
         with self._lock:
-            self._add(handle, self._records.put(REPLY, self._records.next_sequence(), handle, body), body)
-
-    def _add(self, handle: int, slot: int, body: bytes) -> None:
-        self._retire(handle)
-        self._last[handle] = slot, body
+            unique_key = self._records.next_sequence()
+            slot = self._records.put(REPLY, unique_key, handle, body)
+            self._pin(handle, slot, body)
 
     def release(self, handle: int) -> None:
         """Allow the eviction of the last reply of a closed handle."""
         with self._lock:
-            self._retire(handle)
+            self._unpin(handle)
 
-    def _retire(self, handle: int) -> None:
-        if (last := self._last.pop(handle, None)) is None:
+    def _pin(self, handle: int, slot: int, body: bytes) -> None:
+        self._unpin(handle)
+        self._pinned[handle] = slot, body
+
+    def _unpin(self, handle: int) -> None:
+        pinned = self._pinned.pop(handle, None)
+        if pinned is None:
             return
-        self._records.set_extra(last[0], 0)
-        self._replies[last[0]] = last[1]
-        self._size += len(last[1]) + _OVERHEAD
-        while self._size > RECORDED_SIZE_MAX:
-            slot, body = self._replies.popitem(last=False)
-            self._size -= len(body) + _OVERHEAD
-            self._records.drop([slot])
+        slot, body = pinned
+        self._records.set_extra(slot, _UNPINNED)
+        self._unpinned[slot] = body
+        self._unpinned_size += len(body) + _OVERHEAD
+        while self._unpinned_size > RECORDED_SIZE_MAX:
+            oldest_slot, oldest_body = self._unpinned.popitem(last=False)
+            self._unpinned_size -= len(oldest_body) + _OVERHEAD
+            self._records.drop([oldest_slot])
 
     def name_at(self, handle: int, offset: int) -> str | None:
         """Return the name that has an offset, if it is recorded. Any handle may have returned it."""
         with self._lock:
-            if (own := self._last.get(handle)) is not None and (name := _find(own[1], offset)) is not None:
+            if (pinned := self._pinned.get(handle)) is not None:  # the usual case: the listing continues
+                _, body = pinned
+                if (name := _find_name(body, offset)) is not None:
+                    return name
+            bodies = list(self._unpinned.values())
+            bodies += [body for _, body in self._pinned.values()]
+        for body in reversed(bodies):
+            if name := _find_name(body, offset):
                 return name
-            replies = [*self._replies.values(), *(body for _, body in self._last.values())]
-        return next(filter(None, (_find(body, offset) for body in reversed(replies))), None)
+        return None
 
 
-def _find(body: bytes, offset: int) -> str | None:
-    size, wanted = _WORD.size, _WORD.pack(offset)
-    end = size * (1 + _WORD.unpack_from(body)[0])
-    start = body.find(wanted, size, end)
-    while start > 0 and start % size:
-        start = body.find(wanted, start + 1, end)
-    return None if start < 0 else paths.decode_name(body[end:].split(b"/")[start // size - 1])
+def _find_name(body: bytes, offset: int) -> str | None:
+    """Return the name that has an offset in the body of a record, if there is one."""
+    (count,) = _WORD.unpack_from(body)
+    offsets_start = _WORD.size
+    names_start = offsets_start + count * _WORD.size
+    wanted = _WORD.pack(offset)
+    match = body.find(wanted, offsets_start, names_start)
+    while match >= 0 and match % _WORD.size:  # an unaligned match spans two offsets
+        match = body.find(wanted, match + 1, names_start)
+    if match < 0:
+        return None
+    index = (match - offsets_start) // _WORD.size
+    names = body[names_start:].split(b"/")
+    return paths.decode_name(names[index])

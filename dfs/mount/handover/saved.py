@@ -1,8 +1,11 @@
 """A handover state on disk, which outlives a shutdown.
 
-Each has a directory of its own, which the process that sends its changes keeps locked. The file in it is a gzip stream
-without compression: one line with the task of the mount, followed by the records. A hosted mount (dfs.mount.hosted) has
-its directory from the start.
+A mount that ends with unsent changes saves its handover state in a directory of its own, below the user's state
+directory. The process that sends the changes (dfs.mount.unsent) keeps that directory locked. A hosted mount
+(dfs.mount.hosted), which serves the pods of a Kubernetes volume, has its directory from the start.
+
+The file `STATE` is a gzip stream without compression: one line with the task of the mount (dfs.mount.task), followed
+by the records.
 """
 
 import fcntl
@@ -15,7 +18,6 @@ import time
 import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Final, cast
 
@@ -25,6 +27,7 @@ from dfs.errors import StorageCorrupt
 from dfs.mount.handover.records import dump_memory, load_memory
 from dfs.system.files import sync_directory
 
+# The files in the directory of a saved state
 STATE: Final = "state"
 DRAFT: Final = "state.tmp"  # a failed write leaves it empty, to show that there are unsaved changes
 REPORT: Final = "not-applied.log"  # lists the changes that went to the trash; it stays until the user removes it
@@ -34,10 +37,12 @@ MOUNTED: Final = "mounted"  # exists while a hosted mount needs its descriptors;
 
 def saved_directories() -> list[Path]:
     """Return the directories of this user that have a state or its draft, oldest first."""
-    return sorted({file.parent for name in (DRAFT, STATE) for file in _find(name)})
+    files = _find(DRAFT) + _find(STATE)
+    return sorted({file.parent for file in files})
 
 
 def reports() -> list[Path]:
+    """Return the `REPORT` files of this user."""
     return _find(REPORT)
 
 
@@ -58,7 +63,10 @@ def sync_parents(path: Path) -> None:
 
 
 def _find(name: str) -> list[Path]:
-    """Unlike `Path.glob`, this does not raise if the home directory is inaccessible."""
+    """Return the files with a name in all saved directories.
+
+    Unlike `Path.glob`, this does not raise if the home directory is inaccessible.
+    """
     return sorted(_base() / found for found in glob.glob(f"*/{name}", root_dir=_base()))  # noqa: PTH207
 
 
@@ -67,7 +75,7 @@ def _base() -> Path:
 
 
 class SavedState:
-    """One directory. It is used through a descriptor, because a later mount may hide its path."""
+    """The directory of one saved state. It is used through a descriptor, because a later mount may hide its path."""
 
     def __init__(self, directory: Path, fd: int | None = None) -> None:
         """`fd` is another process's descriptor of the directory, whose lock this one then shares."""
@@ -78,7 +86,8 @@ class SavedState:
     def create(cls) -> SavedState:
         """Return a new, locked directory that only this user can read."""
         _base().mkdir(parents=True, exist_ok=True)
-        saved = cls(Path(tempfile.mkdtemp(prefix=time.strftime("%Y%m%dT%H%M%SZ-", time.gmtime()), dir=_base())))
+        timestamp = time.strftime("%Y%m%dT%H%M%SZ-", time.gmtime())  # so that the names sort by age
+        saved = cls(Path(tempfile.mkdtemp(prefix=timestamp, dir=_base())))
         saved.lock()
         sync_parents(saved.directory)
         return saved
@@ -93,7 +102,7 @@ class SavedState:
         return self._fd
 
     def lock(self) -> bool:
-        """Return whether this process now has the directory for itself."""
+        """Try to lock the directory. Return False if another process has it."""
         try:
             fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -102,6 +111,7 @@ class SavedState:
 
     @property
     def is_removed(self) -> bool:
+        """Whether the directory is gone. Users remove it to give up the changes."""
         return not os.fstat(self._fd).st_nlink
 
     @property
@@ -110,7 +120,10 @@ class SavedState:
         return os.fstat(self._fd).st_mtime_ns
 
     def touch(self) -> None:
+        """Ask the process that sends the changes to try again now."""
         os.utime(self._fd)
+
+    # --- marker files ---------------------------------------------------------------------------------------
 
     @property
     def has_state(self) -> bool:
@@ -138,28 +151,35 @@ class SavedState:
 
     @property
     def departure_ns(self) -> int:
-        """When a pod has last left the hosted mount, or else when that began."""
+        """When a pod last left the hosted mount. If none has left, when the mount began."""
         try:
             return os.stat(MOUNTED, dir_fd=self._fd).st_mtime_ns
         except FileNotFoundError:  # the user has removed the directory
             return 0
 
     def record_departure(self) -> None:
+        """Record that a pod is leaving the hosted mount."""
         now_ns = time.time_ns()  # the file system's own clock can be behind that of the last write
         with suppress(FileNotFoundError):
             os.utime(MOUNTED, ns=(now_ns, now_ns), dir_fd=self._fd)
 
     def _mark(self, name: str, *, exists: bool) -> None:
         if exists:
-            os.close(os.open(name, os.O_WRONLY | os.O_CREAT, 0o600, dir_fd=self._fd))
+            os.close(self._open(name, os.O_WRONLY | os.O_CREAT))
         else:
             with suppress(FileNotFoundError):
                 os.unlink(name, dir_fd=self._fd)
 
+    # --- contents -------------------------------------------------------------------------------------------
+
+    def _open(self, name: str, flags: int) -> int:
+        """Open a file in the directory. This is an `opener` for `open`."""
+        return os.open(name, flags, mode=0o600, dir_fd=self._fd)
+
     def write(self, task: str, memory: int) -> None:
         """Replace the state atomically and durably; raise `OSError`."""
         try:
-            with open(DRAFT, "wb", opener=partial(os.open, mode=0o600, dir_fd=self._fd)) as raw:
+            with open(DRAFT, "wb", opener=self._open) as raw:
                 with io.BufferedWriter(gzip.GzipFile(fileobj=raw, mode="wb", compresslevel=0)) as file:
                     file.write(f"{task}\n".encode())
                     dump_memory(memory, file)
@@ -167,13 +187,14 @@ class SavedState:
                 os.fsync(raw.fileno())
         except OSError:
             with suppress(OSError):
-                os.close(os.open(DRAFT, os.O_WRONLY | os.O_TRUNC, dir_fd=self._fd))
+                os.close(self._open(DRAFT, os.O_WRONLY | os.O_TRUNC))  # see `DRAFT`
             raise
         os.rename(DRAFT, STATE, src_dir_fd=self._fd, dst_dir_fd=self._fd)
         os.fsync(self._fd)
 
     def report(self, line: str) -> None:
-        with suppress(OSError), open(REPORT, "ab", opener=partial(os.open, mode=0o600, dir_fd=self._fd)) as file:
+        """Append a line to `REPORT`, if the disk allows it."""
+        with suppress(OSError), open(REPORT, "ab", opener=self._open) as file:
             file.write(f"{line}\n".encode(errors="backslashreplace"))
 
     def task(self) -> str:
@@ -184,13 +205,13 @@ class SavedState:
     def memory(self) -> int:
         """Return a shared memory with the records; raise `StorageCorrupt` or `OSError`."""
         with self._reading() as file:
-            file.readline()
+            file.readline()  # the task
             return load_memory(file)
 
     @contextmanager
     def _reading(self) -> Iterator[BinaryIO]:
         try:
-            with open(STATE, "rb", opener=partial(os.open, dir_fd=self._fd)) as raw, gzip.open(raw) as file:
+            with open(STATE, "rb", opener=self._open) as raw, gzip.open(raw) as file:
                 yield cast("BinaryIO", file)
         except (EOFError, ValueError, gzip.BadGzipFile, zlib.error) as error:
             raise StorageCorrupt(f"the unsent changes in {str(self.directory)!r} are damaged: {error}") from None

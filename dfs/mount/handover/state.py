@@ -1,4 +1,12 @@
-"""The handover state, in which each part of a daemon saves what its successor needs, and finds it again."""
+"""The handover state, in which each part of a daemon saves what its successor needs.
+
+The methods come in pairs. `save_node` and the like record a value while the daemon runs, and `nodes` and the like
+return what the previous daemon has left. Most `save_` methods return the slot of the new record. The caller keeps it,
+either to drop the record, or to pass it as `before` to the next call, which then replaces the record.
+
+A new record is always added before the old one is dropped, so a crash can leave both but never neither.
+dfs.mount.handover.formats describes the records.
+"""
 
 import os
 from collections import defaultdict
@@ -12,7 +20,7 @@ import msgspec
 from dfs.client.rpc.cluster_identity import ClusterIdentity
 from dfs.mount.fuse import protocol as k
 from dfs.mount.handover.calls import CallJournal
-from dfs.mount.handover.file_journal import CHANGE_KINDS, FileJournal, RecoveredFile, replay
+from dfs.mount.handover.file_journal import CHANGE_KINDS, FileJournal, RecoveredFile, recover_files
 from dfs.mount.handover.formats import (
     ABSENT,
     APPENDED,
@@ -44,6 +52,9 @@ from dfs.mount.handover.records import Record, Records, make_memory
 from dfs.net.parts import FileLock
 from dfs.rules.ids import new_session_id
 
+_NO_KEY: Final = 0  # for a kind of which there is one record
+_REQUEST_ID_SIZE: Final = 8
+
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode_mount: Final = msgspec.msgpack.Decoder(MountNote).decode
 _decode_node: Final = msgspec.msgpack.Decoder(NodeNote).decode
@@ -64,110 +75,39 @@ class HandoverState:
         `is_outdated` means that it is a copy, and that a later daemon may have stored some of its changes.
         `is_unmounted` means that this daemon only sends the changes that are left after an unmount.
         """
-        self.is_outdated, self.is_unmounted = is_outdated, is_unmounted
+        self.is_outdated = is_outdated
+        self.is_unmounted = is_unmounted
         memory = make_memory() if fd is None else fd
         self.records = Records(memory)
         if fd is None:
             os.close(memory)
+
         found = sorted(self.records.found, key=attrgetter("number"))
         self.records.found = []
-        self._found: defaultdict[int, list[Record]] = defaultdict(list)
+        self._found: defaultdict[int, list[Record]] = defaultdict(list)  # by kind, oldest first
         for record in found:
             self._found[record.kind].append(record)
+
         queue_end = max((record.extra for record in self._found[QUEUE_END]), default=0)
         self.calls = CallJournal(self.records, found, queue_end)
-        self._lock_holder, self._lock_holder_at = b"", None if not self._found[LOCKS] else self._found[LOCKS][-1].slot
-        self._owed_at: int | None = None
-        self._mount_at: int | None = None
         self.appended = {record.extra for record in self._found[APPENDED]}  # WRITE requests that were applied
+        self._lock_holder = b""
+        self._lock_holder_slot = self._found[LOCKS][-1].slot if self._found[LOCKS] else None
+        self._owed_unlocks_slot: int | None = None
+        self._mount_slot: int | None = None
 
     def latest(self, kind: int) -> Iterator[Record]:
-        """Yield the newest record of each key, and drop older ones that a crash has left."""
-        latest: dict[int, Record] = {}
+        """Take the recovered records of a kind: the newest of each key. Drop older ones that a crash has left."""
+        newest: dict[int, Record] = {}
         for record in self._found.pop(kind, ()):
-            if (older := latest.pop(record.key, None)) is not None:
+            if (older := newest.pop(record.key, None)) is not None:
                 self.records.drop([older.slot])
-            latest[record.key] = record
-        return iter(latest.values())
+            newest[record.key] = record
+        return iter(newest.values())
 
-    # --- the mount and its nodes ------------------------------------------------------------------------------
-
-    def mount_info(self) -> MountNote | None:
-        """Return what the previous daemon recorded about the mount, or None in the first daemon."""
-        for record in self.latest(MOUNT):
-            self._mount_at = record.slot
-            return _decode_mount(record.body)
-        return None
-
-    def save_mount_info(self, info: MountNote) -> None:
-        """Record the mount's description. The latest record counts."""
-        self._mount_at = self.replace(self._mount_at, MOUNT, 0, info)
-
-    def device_number(self, current: str) -> str:
-        """Return the recorded device number of the mount. If there is none yet, record `current`."""
-        for record in self.latest(DEVICE_NUMBER):
-            return bytes(record.body).decode()
-        self.records.put(DEVICE_NUMBER, 0, 0, current.encode())
-        return current
-
-    def cluster_identity(self) -> ClusterIdentity:
-        """Return the identity of the mounted cluster, which records itself once it is known. Call this once."""
-        known = next((record.extra for record in self.latest(CLUSTER_IDENTITY)), 0)
-        return ClusterIdentity(known, partial(self.records.put, CLUSTER_IDENTITY, 0))
-
-    def lock_holder(self) -> bytes | None:
-        """Return the lock holder ID of the previous daemon, if it had one."""
-        return next((bytes(record.body) for record in self.latest(LOCKS)), None)
-
-    def save_lock_holder(self, name: bytes) -> None:
-        """Record the lock holder ID if it has changed."""
-        if name != self._lock_holder:
-            before, self._lock_holder = self._lock_holder_at, name
-            self._lock_holder_at = self.records.put(LOCKS, 0, 0, name)
-            if before is not None:
-                self.records.drop([before])
-
-    def lock_owners(self) -> Iterator[tuple[Record, LockOwnerNote]]:
-        """Yield the lock owners of each handle."""
-        return ((record, _decode_lock_owner(record.body)) for record in self._found[LOCK_OWNER])
-
-    def save_lock_owner(self, handle: int, owner: LockOwnerNote) -> int:
-        """Record that an owner locks through a handle; return the slot."""
-        return self.records.put(LOCK_OWNER, handle, 0, _encode(owner))
-
-    def held_locks(self) -> Iterator[tuple[Record, HeldLocksNote]]:
-        """Yield the locks that are not delegated."""
-        return ((record, _decode_held_locks(record.body)) for record in self.latest(HELD_LOCKS))
-
-    def save_held_locks(self, number: int, note: HeldLocksNote, before: int | None) -> int:
-        """Record the locks on a file, replacing the record in the slot `before`; return the new slot."""
-        return self.replace(before, HELD_LOCKS, number, note)
-
-    def deferred_unlocks(self) -> Iterator[tuple[Record, FileLock]]:
-        """Yield the unlocks that wait for a commit."""
-        return ((record, _decode_file_lock(record.body)) for record in self._found[DEFERRED_UNLOCK])
-
-    def save_deferred_unlock(self, node: int, lock: FileLock, before: int | None) -> int:
-        """Record an unlock that waits for a commit, replacing the record in the slot `before`; return the new slot."""
-        return self.replace(before, DEFERRED_UNLOCK, node, lock)
-
-    def owed_unlocks(self) -> list[FileLock]:
-        """Return the unlocks that the previous daemon could not send."""
-        for record in self.latest(OWED_UNLOCKS):
-            self._owed_at = record.slot
-            return _decode_file_locks(record.body)
-        return []
-
-    def save_owed_unlocks(self, locks: Sequence[FileLock]) -> None:
-        """Record all unlocks that have not reached the masters. Not thread-safe."""
-        self._owed_at = self.replace(self._owed_at, OWED_UNLOCKS, 0, locks)
-
-    def lease_id(self) -> bytes:
-        """Return the ID under which all daemons of this mount report its open files."""
-        for record in self.latest(LEASE):
-            return bytes(record.body)
-        self.records.put(LEASE, 0, 0, new := bytes(new_session_id()))
-        return new
+    def _single(self, kind: int) -> Record | None:
+        """Take the recovered record of a kind that has no key."""
+        return next(self.latest(kind), None)
 
     def replace(self, before: int | None, kind: int, key: int, value: object) -> int:
         """Record a value, replacing the record in the slot `before`; return the new slot."""
@@ -176,20 +116,110 @@ class HandoverState:
             self.records.drop([before])
         return slot
 
+    # --- the mount --------------------------------------------------------------------------------------------
+
+    def mount_info(self) -> MountNote | None:
+        """Return what the previous daemon recorded about the mount, or None in the first daemon."""
+        record = self._single(MOUNT)
+        if record is None:
+            return None
+        self._mount_slot = record.slot
+        return _decode_mount(record.body)
+
+    def save_mount_info(self, info: MountNote) -> None:
+        """Record the mount's description."""
+        self._mount_slot = self.replace(self._mount_slot, MOUNT, _NO_KEY, info)
+
+    def device_number(self, current: str) -> str:
+        """Return the recorded device number of the mount. If there is none yet, record `current`."""
+        if (record := self._single(DEVICE_NUMBER)) is not None:
+            return bytes(record.body).decode()
+        self.records.put(DEVICE_NUMBER, _NO_KEY, body=current.encode())
+        return current
+
+    def cluster_identity(self) -> ClusterIdentity:
+        """Return the identity of the mounted cluster, which records itself once it is known. Call this once."""
+        record = self._single(CLUSTER_IDENTITY)
+        known = 0 if record is None else record.extra
+        return ClusterIdentity(known, partial(self.records.put, CLUSTER_IDENTITY, _NO_KEY))
+
+    def lease_id(self) -> bytes:
+        """Return the ID under which all daemons of this mount report its open files."""
+        if (record := self._single(LEASE)) is not None:
+            return bytes(record.body)
+        lease_id = bytes(new_session_id())
+        self.records.put(LEASE, _NO_KEY, body=lease_id)
+        return lease_id
+
+    # --- locks ------------------------------------------------------------------------------------------------
+
+    def lock_holder(self) -> bytes | None:
+        """Return the lock holder ID of the previous daemon, if it had one."""
+        record = self._single(LOCKS)
+        return None if record is None else bytes(record.body)
+
+    def save_lock_holder(self, name: bytes) -> None:
+        """Record the lock holder ID if it has changed."""
+        if name == self._lock_holder:
+            return
+        before = self._lock_holder_slot
+        self._lock_holder = name
+        self._lock_holder_slot = self.records.put(LOCKS, _NO_KEY, body=name)
+        if before is not None:
+            self.records.drop([before])
+
+    def lock_owners(self) -> Iterator[tuple[Record, LockOwnerNote]]:
+        """Yield the lock owners of each handle."""
+        return ((record, _decode_lock_owner(record.body)) for record in self._found[LOCK_OWNER])
+
+    def save_lock_owner(self, handle: int, owner: LockOwnerNote) -> int:
+        """Record that an owner locks through a handle."""
+        return self.records.put(LOCK_OWNER, handle, body=_encode(owner))
+
+    def held_locks(self) -> Iterator[tuple[Record, HeldLocksNote]]:
+        """Yield the locks that are not delegated."""
+        return ((record, _decode_held_locks(record.body)) for record in self.latest(HELD_LOCKS))
+
+    def save_held_locks(self, number: int, note: HeldLocksNote, before: int | None) -> int:
+        """Record the locks on a file."""
+        return self.replace(before, HELD_LOCKS, number, note)
+
+    def deferred_unlocks(self) -> Iterator[tuple[Record, FileLock]]:
+        """Yield the unlocks that wait for a commit."""
+        return ((record, _decode_file_lock(record.body)) for record in self._found[DEFERRED_UNLOCK])
+
+    def save_deferred_unlock(self, node: int, lock: FileLock, before: int | None) -> int:
+        """Record an unlock that waits for a commit."""
+        return self.replace(before, DEFERRED_UNLOCK, node, lock)
+
+    def owed_unlocks(self) -> list[FileLock]:
+        """Return the unlocks that the previous daemon could not send."""
+        record = self._single(OWED_UNLOCKS)
+        if record is None:
+            return []
+        self._owed_unlocks_slot = record.slot
+        return _decode_file_locks(record.body)
+
+    def save_owed_unlocks(self, locks: Sequence[FileLock]) -> None:
+        """Record all unlocks that have not reached the masters. Not thread-safe."""
+        self._owed_unlocks_slot = self.replace(self._owed_unlocks_slot, OWED_UNLOCKS, _NO_KEY, locks)
+
     def delegations(self) -> Iterator[tuple[int, DelegationNote]]:
         """Yield the lock delegations with their slots."""
         return ((record.slot, _decode_delegation(record.body)) for record in self.latest(DELEGATION))
 
     def save_delegation(self, note: DelegationNote, before: int | None) -> int:
-        """Record a delegation, replacing the record in the slot `before`; return the new slot."""
+        """Record a lock delegation."""
         return self.replace(before, DELEGATION, note.delegation.number, note)
+
+    # --- nodes and names --------------------------------------------------------------------------------------
 
     def nodes(self) -> Iterator[tuple[Record, NodeNote]]:
         """Yield the nodes that the kernel references."""
         return ((record, _decode_node(record.body)) for record in self.latest(NODE))
 
     def save_node(self, number: int, references: int, node: NodeNote, before: int | None = None) -> int:
-        """Record a node, replacing the record in the slot `before`; return the new slot."""
+        """Record a node, with the kernel's lookup count `references`."""
         slot = self.records.put(NODE, number, references, _encode(node))
         if before is not None:
             self.records.drop([before])
@@ -197,31 +227,31 @@ class HandoverState:
 
     def absent(self) -> Iterator[tuple[Record, str]]:
         """Yield the long-lived negative dentries."""
-        return (
-            (record, bytes(record.body).decode("utf-8", "surrogateescape")) for record in self._found.pop(ABSENT, ())
-        )
+        return ((record, _name_in(record)) for record in self._found.pop(ABSENT, ()))
 
     def save_absent(self, directory: int, name: str) -> int:
-        """Record a long-lived negative dentry; return the slot."""
-        return self.records.put(ABSENT, directory, 0, name.encode("utf-8", "surrogateescape"))
+        """Record a long-lived negative dentry."""
+        return self.records.put(ABSENT, directory, body=name.encode("utf-8", "surrogateescape"))
 
-    # --- open files -------------------------------------------------------------------------------------------
+    # --- requests that failed with ESTALE ---------------------------------------------------------------------
 
     def refusals(self) -> Iterator[tuple[Record, int]]:
         """Yield the last request of each thread that failed with ESTALE."""
         return ((record, int.from_bytes(record.body, "little")) for record in self.latest(REFUSAL))
 
     def save_refusal(self, thread: int, request: int, ended_by: int) -> int:
-        """Record that a request fails with ESTALE; return the slot."""
-        return self.records.put(REFUSAL, thread, ended_by, request.to_bytes(8, "little"))
+        """Record that a request fails with ESTALE."""
+        return self.records.put(REFUSAL, thread, ended_by, request.to_bytes(_REQUEST_ID_SIZE, "little"))
 
     def stale_paths(self) -> Iterator[tuple[Record, str]]:
         """Yield the last refusal of a stale path for each thread, with the name that it concerned."""
-        return ((record, bytes(record.body).decode("utf-8", "surrogateescape")) for record in self.latest(STALE_PATH))
+        return ((record, _name_in(record)) for record in self.latest(STALE_PATH))
 
     def save_stale_path(self, thread: int, node: int, name: str) -> int:
-        """Record that a request is refused because of a stale path; return the slot."""
+        """Record that a request is refused because of a stale path."""
         return self.records.put(STALE_PATH, thread, node, name.encode("utf-8", "surrogateescape"))
+
+    # --- open files -------------------------------------------------------------------------------------------
 
     def new_handle(self) -> int:
         """Return a file or directory handle that no daemon of this mount has used."""
@@ -232,7 +262,7 @@ class HandoverState:
         return ((record, _decode_handle(record.body)) for record in self.latest(HANDLE))
 
     def save_handle(self, number: int, request: int, handle: HandleNote, before: int | None = None) -> int:
-        """Record a handle, replacing the record in the slot `before`; return the new slot."""
+        """Record a handle, and the request that opened it."""
         slot = self.records.put(HANDLE, number, request & ~k.RESENT, _encode(handle))
         if before is not None:
             self.records.drop([before])
@@ -244,12 +274,12 @@ class HandoverState:
 
     def files(self) -> dict[int, RecoveredFile]:
         """Return the open files that have a journal, by node ID."""
-        states = {record.key: record for record in self.latest(STATE)}
-        changes: defaultdict[int, list[Record]] = defaultdict(list)
-        for record in sorted((r for kind in CHANGE_KINDS for r in self._found.pop(kind, ())), key=lambda r: r.number):
-            state = states.get(record.key)
-            if state is None or record.number < state.extra:
-                self.records.drop([record.slot])  # it is committed
-            else:
-                changes[record.key].append(record)
-        return {node: replay(state, changes[node]) for node, state in states.items()}
+        states = self.latest(STATE)
+        changes: list[Record] = []
+        for kind in CHANGE_KINDS:
+            changes += self._found.pop(kind, ())
+        return recover_files(self.records, states, changes)
+
+
+def _name_in(record: Record) -> str:
+    return bytes(record.body).decode("utf-8", "surrogateescape")
