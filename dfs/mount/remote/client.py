@@ -1,4 +1,9 @@
-"""The cluster operations that a mount needs, and the interceptors through which its requests pass."""
+"""The cluster operations that a mount needs, and the interceptors through which its requests pass.
+
+`MountClient` is built on the core of the client library. What a mount needs beyond the library, such as waiting out an
+outage, deferring a change or fencing it, is added by *interceptors* (dfs.client.rpc.interceptors). Each of them wraps
+the requests to the masters, so the operations here only build a message and unpack its reply.
+"""
 
 import contextlib
 from collections.abc import Iterable, Sequence
@@ -23,9 +28,10 @@ from dfs.mount.cache.directory_ctimes import DirectoryCtimes
 from dfs.mount.handover.calls import CallJournal
 from dfs.mount.layout import Layout, layout_of
 from dfs.mount.remote.ctime_requests import CtimeRequests
-from dfs.mount.remote.delegation_calls import DelegationCalls, FencingObserver, FencingToken
+from dfs.mount.remote.delegation_calls import DelegationCalls
 from dfs.mount.remote.drafts import DraftSecret
 from dfs.mount.remote.fencing import current_change
+from dfs.mount.remote.fencing_tokens import FencingObserver, FencingToken
 from dfs.mount.remote.full_cluster import FullCluster
 from dfs.mount.remote.outages import OutageWaits, Resends
 from dfs.mount.status import GONE, growing
@@ -45,17 +51,23 @@ def status_of(reader: DfsFile) -> FileStatus:
 
 
 def skip_run(reader: DfsFile, offset: int, *, of_holes: bool) -> int:
-    """Return where the holes, or the data, at `offset` end. Only the extents in between are located."""
+    """Return the end of the run of holes, or of data, that starts at `offset`. Only its extents are located."""
     while offset < sealed_size_of(reader):
         located = extent_at(reader, offset)
         if is_hole(located.extent) != of_holes:
             return offset
         offset = located.end
-    return offset if of_holes else max(offset, reader.size)
+    if of_holes:
+        return offset
+    return max(offset, reader.size)  # an open tail is data
 
 
 def _current_change() -> tuple[int | None, tuple[int, ...]]:
-    return (None, ()) if (scope := current_change.get()) is None else (scope.inode, scope.sessions.ids)
+    """Return the file that this thread is changing, if any, and the sessions that have made the change."""
+    scope = current_change.get()
+    if scope is None:
+        return None, ()
+    return scope.inode, scope.sessions.ids
 
 
 class Space(NamedTuple):
@@ -82,7 +94,11 @@ class _RecordedLocation:
 
 
 class MountClient:
-    """Thread-safe. Records its mutations in `journal`. `interceptors` see the requests as they are sent."""
+    """The mount's connection to the cluster. Thread-safe.
+
+    It records its mutations in `journal`, so that the next daemon can replay them. `interceptors` see the requests as
+    they are sent.
+    """
 
     def __init__(
         self,
@@ -93,43 +109,57 @@ class MountClient:
         interceptors: Sequence[Interceptor] = (),
         identity: ClusterIdentity | None = None,
     ) -> None:
-        self.access, self.journal = access, journal
+        self.access = access
+        self.journal = journal
         self.ctimes = DirectoryCtimes()
         self.waits = OutageWaits(timeout_s)
-        self.write_back = Router(timeout_s, lambda: not self.delegations.fence(), _current_change, self.ctimes.observe)
-        # A request passes through these from top to bottom. Exactly-once replay depends on their order.
-        in_order = (
-            # It also repeats the waits of the next one.
+        self.write_back = Router(
+            timeout_s,
+            may_defer=lambda: not self.delegations.fence(),  # a change that depends on a lock is never deferred
+            current_change=_current_change,
+            observe=self.ctimes.observe,
+        )
+        core = Core(access, timeout_s=timeout_s, interceptors=self._interceptors(interceptors), identity=identity)
+        self.core = core
+        self._transfers = core.transfers  # import them now: an upgrade may replace the files of a running daemon
+        self.lock_holder = LockHolder(core.masters, core.calls, timeout_s)
+        self.delegations: DelegationCalls = DelegationCalls(
+            core.masters, core.calls, timeout_s, holder=self.lock_holder, journal=journal
+        )
+        self.keys = Keys(core.masters, core.calls, timeout_s, core.key)
+        self._quotas = Quotas(core.masters, core.calls, timeout_s)
+        namespace = NamespaceCalls(core)  # these calls are the same as in the library
+        self.make_directory = namespace.make_directory
+        self.remove_directory = namespace.remove_directory
+        self.stored_time_ns = namespace.stored_time_ns
+        self.rename = namespace.rename
+        self.set_attributes = namespace.set_attributes
+
+    def _interceptors(self, additional: Sequence[Interceptor]) -> tuple[Interceptor, ...]:
+        """Return the interceptors in the order in which a request passes them. Exactly-once replay depends on it.
+
+        `self.delegations` does not exist yet, so they reach it through lambdas.
+        """
+        return (
+            # Waits out an outage. It comes first, so that it also repeats a wait for the write-back queue.
             self.waits,
             # A deferred mutation ends here, before it gets a call ID.
             self.write_back,
             # The UID is recorded with the call, so a replay keeps it.
             CallerUid(),
             # The token is recorded with the call, so a replay is fenced by the lock under which it was first sent.
-            FencingToken(lambda: self.delegations, journal),  # it is assigned later
+            FencingToken(lambda: self.delegations, self.journal),
             # A replayed call ends here if its reply is recorded. Otherwise the recorded message goes on in its place.
-            journal or Interceptor(),
+            self.journal or Interceptor(),
             # It sees the token that was really sent, and no recorded rejection that has already been handled.
             FencingObserver(lambda token: self.delegations.on_fenced(token)),  # noqa: PLW0108
             DraftSecret(),
             FullCluster(),
             Resends(self.waits),
-            *interceptors,
+            *additional,
             # It unwraps the reply, so the journal records the same one in every release.
             CtimeRequests(self.ctimes.observe),
         )
-        core = self.core = Core(access, timeout_s=timeout_s, interceptors=in_order, identity=identity)
-        self._transfers = core.transfers  # import them now: an upgrade may replace the files of a running daemon
-        self.lock_holder = LockHolder(core.masters, core.calls, timeout_s)
-        self.delegations: DelegationCalls = DelegationCalls(
-            core.masters, core.calls, timeout_s, self.lock_holder, journal
-        )
-        self.keys = Keys(core.masters, core.calls, timeout_s, core.key)
-        self._quotas = Quotas(core.masters, core.calls, timeout_s)
-        names = NamespaceCalls(core)  # these calls are the same as in the library
-        self.make_directory, self.remove_directory = names.make_directory, names.remove_directory
-        self.stored_time_ns = names.stored_time_ns
-        self.rename, self.set_attributes = names.rename, names.set_attributes
 
     def __enter__(self) -> Self:
         return self
@@ -165,7 +195,9 @@ class MountClient:
     def lookup(self, path: str) -> FileStatus:
         """Return a status with the current cluster path, without following a final symbolic link."""
         reply = self.core.ask(m.Stat(path, is_itself=True), m.StatReply)
-        return growing(self.waits.repeat(self.core.download.status, path)) if reply.is_open else reply.status
+        if reply.is_open:  # the masters do not know the size of an open tail
+            return growing(self.waits.repeat(self.core.download.status, path))
+        return reply.status
 
     def xattrs(self, path: str) -> tuple[tuple[str, bytes], ...]:
         """Return all extended attributes and the portable form of S3 metadata. A symbolic link is not followed."""
@@ -177,14 +209,17 @@ class MountClient:
 
         Unless `is_patient`, raise `Overloaded` instead of waiting for another mount's unsent changes.
         """
-        request, deadline = m.ListDirectory(path, after, m.LIST_LIMIT_MAX), Deadline.after(self.core.timeout_s)
+        request = m.ListDirectory(path, after, m.LIST_LIMIT_MAX)
+        deadline = Deadline.after(self.core.timeout_s)
         return self.core.masters.call(request, m.ListDirectoryReply, deadline, is_patient=is_patient)
 
     def layout(self, path: str) -> Layout | None:
         """Return the extents of a file, or None if it has an open tail or more extents than fit in one reply."""
         locate = m.Locate(path, takes_inline=True, knows_holes=True, offset=0, count=m.LOCATE_EXTENTS_MAX)
         reply = self.core.ask(locate, m.LocateReply)
-        return None if reply.has_more or reply.tail else layout_of(reply.status, reply.extents)
+        if reply.has_more or reply.tail:
+            return None
+        return layout_of(reply.status, reply.extents)
 
     def open_range(self, path: str, wanted: range, *, retain: bool = False) -> DfsFile:
         """Open the current revision of a file, and locate the byte range `wanted`.
@@ -207,7 +242,7 @@ class MountClient:
         self, feed: int, after: int, wait_ms: int, timeout_s: float, watch: int = 0
     ) -> m.FollowChangesReply:
         """Wait for changes by other clients after the sequence number `after` of a feed."""
-        message = m.FollowChanges(feed, after, self.core.calls.session_id, wait_ms, watch)
+        message = m.FollowChanges(feed, after, session=self.core.calls.session_id, wait_ms=wait_ms, watch=watch)
         return self.core.masters.call(message, m.FollowChangesReply, Deadline.after(timeout_s), is_patient=False)
 
     def watch_inodes(
@@ -215,7 +250,15 @@ class MountClient:
     ) -> m.FollowChangesReply:
         """Add inodes to a watch and return their changes since `after`, or replace the watch if `is_new`."""
         ranges, shift = coarsened(set(inodes))
-        message = m.WatchInodes(feed, after, self.core.calls.session_id, watch, tuple(ranges), shift, is_new)
+        message = m.WatchInodes(
+            feed=feed,
+            after=after,
+            session=self.core.calls.session_id,
+            watch=watch,
+            inode_ranges=tuple(ranges),
+            shift=shift,
+            is_new=is_new,
+        )
         return self.core.masters.call(message, m.FollowChangesReply, Deadline.after(timeout_s), is_patient=False)
 
     def space(self, path: str) -> Space:
@@ -223,29 +266,37 @@ class MountClient:
         status = self.cluster_status()
         replication = max(1, status.replication)
         capacity, room_left = room(server for server in status.servers if server.state != "dead")
-        size, free_size = capacity // replication, room_left // replication
+        size = capacity // replication
+        free_size = room_left // replication
         inodes = status.space.inode_limit
         free_inodes = inodes - status.space.inode_count
         with contextlib.suppress(*GONE, errors.AccessDenied):  # a released file, or an ancestor of the key's grants
             for quota in self._quotas.effective(path):
                 if quota.stored_size:
-                    limit = quota.stored_size // replication
-                    size, free_size = min(size, limit), min(free_size, limit - quota.stored_size_used // replication)
+                    quota_size = quota.stored_size // replication
+                    used_size = quota.stored_size_used // replication
+                    size = min(size, quota_size)
+                    free_size = min(free_size, quota_size - used_size)
                 if quota.names:
-                    inodes, free_inodes = min(inodes, quota.names), min(free_inodes, quota.names - quota.names_used)
-        return Space(size, max(0, free_size), inodes, max(0, free_inodes))
+                    inodes = min(inodes, quota.names)
+                    free_inodes = min(free_inodes, quota.names - quota.names_used)
+        return Space(size=size, free_size=max(0, free_size), inodes=inodes, free_inodes=max(0, free_inodes))
 
     # --- the namespace ----------------------------------------------------------------------------------------
 
     def create_directory(self, path: str, attributes: NewAttributes) -> FileStatus:
         """Create a directory. Unlike the library, send no umask, so that the caller owns it in any directory."""
-        return self.core.change(lambda call: m.MakeDirectory(call, path, False, attributes), m.StatReply).status
+        reply = self.core.change(
+            lambda call: m.MakeDirectory(call, path, parents=False, attributes=attributes), m.StatReply
+        )
+        return reply.status
 
     def create_entry(self, path: str, attributes: NewAttributes, link: bytes = b"") -> FileStatus:
         """Create an empty file, a special file or a symbolic link to `link`; raise `AlreadyExists`."""
-        return self.core.change(
-            lambda call: m.CreateFile(call, path, attributes, True, False, link), m.StatReply
-        ).status
+        reply = self.core.change(
+            lambda call: m.CreateFile(call, path, attributes, is_exclusive=True, parents=False, link=link), m.StatReply
+        )
+        return reply.status
 
     def create_unnamed(self, directory: str, attributes: NewAttributes) -> FileStatus:
         """Create an empty file without a name, under the quotas of a directory."""
@@ -257,9 +308,10 @@ class MountClient:
 
     def rename_with_whiteout(self, source: str, target: str, owner: tuple[int, int], *, overwrite: bool) -> FileStatus:
         """Rename an entry and leave a whiteout in its place, atomically; return the new status of `target`."""
-        return self.core.change(
-            lambda call: m.Rename(call, source, target, overwrite, whiteout=owner), m.StatReply
-        ).status
+        reply = self.core.change(
+            lambda call: m.Rename(call, source, target, overwrite=overwrite, whiteout=owner), m.StatReply
+        )
+        return reply.status
 
     def swap(self, source: str, target: str) -> FileStatus:
         """Exchange two entries atomically; return the new status of `target`."""

@@ -1,4 +1,9 @@
-"""Asks the masters for the ctimes of the directories in which the mount makes a call."""
+"""Asks the masters for the ctimes of the directories that a mutation of the mount changes.
+
+The masters then wrap their reply in a `VersionedReply`, which has the ctime of each directory before and after the
+call. If the first is not the one that the mount knows, another client has changed the directory in between, and the
+mount's caches must catch up (dfs.mount.cache.directory_ctimes).
+"""
 
 from collections.abc import Callable, Iterable
 from typing import Final
@@ -10,7 +15,8 @@ from dfs.mount.write_back.view import split_request_path
 from dfs.net import messages as m
 from dfs.runtime.clock import Deadline
 
-_NAMING: Final = {  # the path fields of the calls that change a directory
+_UNKNOWN_CTIME: Final = 0
+_PATH_FIELDS: Final = {  # of the calls that change a directory
     m.CreateFile: ("path",),
     m.MakeDirectory: ("path",),
     m.Delete: ("path",),
@@ -23,21 +29,25 @@ _NAMING: Final = {  # the path fields of the calls that change a directory
 
 
 class CtimeRequests(Interceptor):
-    """Passes the ctimes in each reply or error to `observe`, as in `VersionedReply`. An unknown ctime is 0."""
+    """Passes (inode, ctime before, ctime after) for the directories of each call to `observe`, even if it fails."""
 
     def __init__(self, observe: Callable[[Iterable[tuple[int, int, int]]], None]) -> None:
         self._observe = observe
 
     def wrap_send(self, send: Send) -> Send:
         def send_and_observe(message: m.Message, deadline: Deadline) -> tuple[m.Message, bool]:
-            if (fields := _NAMING.get(type(message))) is None or not isinstance(message, m.Mutation):
+            fields = _PATH_FIELDS.get(type(message))
+            if fields is None or not isinstance(message, m.Mutation):
                 return send(message, deadline)
-            reply, was_resent = send(replace(message, call=replace(message.call, wants_versions=True)), deadline)
+            request = replace(message, call=replace(message.call, wants_versions=True))
+            reply, was_resent = send(request, deadline)
             if isinstance(reply, m.VersionedReply):
                 self._observe(reply.versions)
                 return m.decode(reply.code, reply.header), was_resent
+            # The reply to a retry has no ctimes.
             entries = (split_request_path(getattr(message, field)) for field in fields)
-            self._observe([(directory, 0, 0) for directory, name in entries if directory and name])
+            directories = (directory for directory, name in entries if directory and name)
+            self._observe([(directory, _UNKNOWN_CTIME, _UNKNOWN_CTIME) for directory in directories])
             return reply, was_resent
 
         return send_and_observe

@@ -1,4 +1,11 @@
-"""Decides how long the allocation of a chunk waits on a full cluster, which is seldom the timeout."""
+"""Decides how long the allocation of a chunk waits on a full cluster.
+
+- Once the cluster has been full for `CONFIRM_S`, a program gets ENOSPC at once, as on a local disk.
+- While the leader is freeing space, the allocation waits for it. That wait may exceed the mount's timeout, because this
+  mount's own lease on open files delays the deletion of data.
+- A batch of deferred changes waits neither for space nor for servers that are down, because the masters can hold its
+  data instead (dfs.mount.write_back.batches).
+"""
 
 import math
 import time
@@ -11,49 +18,60 @@ from dfs.net import messages as m
 from dfs.runtime.clock import Deadline
 
 CONFIRM_S: Final = 1.5  # a new leader may report a full cluster until it has a heartbeat from every server
-PAUSE_S: Final = 0.1
+PAUSE_S: Final = 0.1  # between two attempts
 EXTENSION_S: Final = 5.0  # for the next attempt, after the leader has said that space is being freed
 
 
 class FullCluster(Interceptor):
-    """A program gets ENOSPC at once, as on a local disk, unless the leader is freeing space. Thread-safe.
-
-    The wait for that space may exceed the timeout, because the lease of this very mount delays it. A batch of deferred
-    changes waits neither for space nor for servers that are down: the masters can hold its data
-    (dfs.mount.write_back.batches).
-    """
+    """Repeats `Allocate` requests in place of the library's own retries. Thread-safe."""
 
     def __init__(self) -> None:
         self._refused_s = math.inf  # since when no allocation has succeeded, and no space was being freed
-        self._freeing_s = -math.inf  # when the leader last said that it was
-
-    def _extend(self, deadline: Deadline, longest: Deadline) -> Deadline:
-        """Extend a deadline while space is being freed, also for threads that queued behind the one that waits."""
-        return Deadline(max(deadline.at_s, min(self._freeing_s + EXTENSION_S, longest.at_s)))
+        self._freeing_s = -math.inf  # when the leader last said that it was freeing space
 
     def wrap_ask(self, ask: Ask) -> Ask:
-        def allocate[T: m.Message](
+        def ask_or_allocate[T: m.Message](
             message: m.Message, reply: type[T], deadline: Deadline, *, is_patient: bool = True
         ) -> T:
             if not isinstance(message, m.Allocate):
                 return ask(message, reply, deadline, is_patient=is_patient)
-            longest = Deadline.after(errors.SPACE_WAIT_S)
+            latest = Deadline.after(errors.SPACE_WAIT_S)
             while True:
-                until = self._extend(deadline, longest)
                 try:
-                    answer, self._refused_s = ask(message, reply, until, is_patient=False), math.inf
-                    return answer
+                    answer = ask(message, reply, self._extended(deadline, latest), is_patient=False)
                 except DfsError as error:
                     if not is_patient:
                         raise
-                    if error.details.get(errors.SPACE) == errors.SPACE_FREEING and not message.is_write_back:
-                        self._refused_s, self._freeing_s = math.inf, time.monotonic()
-                    elif is_out_of_space(error) or (message.is_write_back and isinstance(error, NotEnoughServers)):
-                        self._refused_s = min(self._refused_s, now_s := time.monotonic())
-                        if now_s - self._refused_s >= CONFIRM_S:
-                            raise
-                    if error.retry is not Retry.SAME or self._extend(deadline, longest).remaining_s() <= 2 * PAUSE_S:
+                    is_confirmed = self._record_refusal(error, is_write_back=message.is_write_back)
+                    if is_confirmed or error.retry is not Retry.SAME:
                         raise
+                    if self._extended(deadline, latest).remaining_s() <= 2 * PAUSE_S:  # too short to pause and ask
+                        raise
+                else:
+                    self._refused_s = math.inf
+                    return answer
                 time.sleep(PAUSE_S)
 
-        return allocate
+        return ask_or_allocate
+
+    def _extended(self, deadline: Deadline, latest: Deadline) -> Deadline:
+        """Extend a deadline while space is being freed, but not beyond `latest`.
+
+        This also applies to the threads that have queued behind the one that waits.
+        """
+        extended_s = min(self._freeing_s + EXTENSION_S, latest.at_s)
+        return Deadline(max(deadline.at_s, extended_s))
+
+    def _record_refusal(self, error: DfsError, *, is_write_back: bool) -> bool:
+        """Record a failed allocation. Return whether the cluster has now had no room for `CONFIRM_S`."""
+        is_freeing = error.details.get(errors.SPACE) == errors.SPACE_FREEING
+        if is_freeing and not is_write_back:
+            self._refused_s = math.inf
+            self._freeing_s = time.monotonic()
+            return False
+        has_no_room = is_out_of_space(error) or (is_write_back and isinstance(error, NotEnoughServers))
+        if not has_no_room:
+            return False
+        now_s = time.monotonic()
+        self._refused_s = min(self._refused_s, now_s)
+        return now_s - self._refused_s >= CONFIRM_S

@@ -1,6 +1,11 @@
-"""Reports the open files of a mount to the masters, which keep a deleted file for as long as it is reported.
+"""Reports the open files of a mount to the masters, so that a file stays readable after its deletion.
 
-A second report, under an ID of the mount, names the files that the masters *retain* if the mount then falls silent.
+There are two reports, and both are `KeepOpen` requests:
+
+- The *lease* names all open files, and is renewed every `RENEW_S`. The masters keep a deleted file for as long as it is
+  reported.
+- The second report is sent under an ID of the mount. It names the files that the masters *retain* if the mount then
+  falls silent, as when its machine is suspended. It follows each renewal, and each deletion of an open file.
 """
 
 import threading
@@ -32,15 +37,22 @@ class OpenFileLease:
         self, client: MountClient, holder: bytes, open_nodes: Callable[[], Iterable[Node]], unlinked: Collection[Node]
     ) -> None:
         """`holder` is the ID of the mount. `unlinked` holds the nodes that the mount has deleted."""
-        self._client, self._holder, self._open_nodes, self._unlinked = client, holder, open_nodes, unlinked
+        self._client = client
+        self._holder = holder
+        self._open_nodes = open_nodes
+        self._unlinked = unlinked
         self._has_ended = Event()
-        self._is_due = Event()
-        self._reporting = threading.Lock()  # keeps the reports under `holder` in order
+        self._is_due = Event()  # wakes the thread
+        self._reporting = threading.Lock()  # keeps the reports of retained files in order
         self._may_retain = False  # the masters may retain files for this mount
         self._reported: set[int] = set()  # the inodes of the deleted open files at the last report
 
     def start(self, *, is_renewed: bool) -> None:
-        """Start the background thread. Unless `is_renewed`, it renews the lease immediately."""
+        """Start the background thread.
+
+        `is_renewed` is False in a daemon that takes over from another. It renews the lease immediately, and assumes
+        that the masters retain files for its predecessor.
+        """
         self._may_retain = not is_renewed
         pause_s = RENEW_S if is_renewed else 0.0
         threading.Thread(target=self._run, args=(pause_s,), name="dfs-mount-lease", daemon=True).start()
@@ -56,7 +68,7 @@ class OpenFileLease:
         if self._reporting.acquire(timeout=END_TIMEOUT_S):
             try:
                 with suppress(DfsError):
-                    self._report((), END_TIMEOUT_S)
+                    self._send_retained(inodes=(), timeout_s=END_TIMEOUT_S)
             finally:
                 self._reporting.release()
 
@@ -68,29 +80,38 @@ class OpenFileLease:
     def renew(self) -> None:
         """Report the open files once."""
         inodes = [node.inode for node in self._open_nodes() if not node.is_in_snapshot]
-        for start in range(0, len(inodes) or 1, m.OPEN_INODES_MAX):  # an empty report renews the lease too
-            self._client.keep_open(inodes[start : start + m.OPEN_INODES_MAX], self._client.core.timeout_s)
-        self._retain()
+        report_size = m.OPEN_INODES_MAX
+        for start in range(0, max(len(inodes), 1), report_size):  # an empty report renews the lease too
+            self._client.keep_open(inodes[start : start + report_size], self._client.core.timeout_s)
+        self._report_retained()
 
-    def _deleted(self) -> set[int]:
+    def _deleted_open_inodes(self) -> set[int]:
         return {node.inode for node in tuple(self._unlinked) if node.is_open}
 
-    def _retain(self) -> None:
-        """Report the files that this mount has deleted, and as many others as fit: another client may have."""
-        with self._reporting:
-            if not self._has_ended.is_set():
-                deleted = self._deleted()
-                others = {node.inode for node in self._open_nodes() if not node.is_in_snapshot} - deleted
-                self._report((*deleted, *others)[: m.OPEN_INODES_MAX], RENEW_S)
-                self._reported = deleted
+    def _report_retained(self) -> None:
+        """Report the open files that this mount has deleted.
 
-    def _report(self, inodes: tuple[int, ...], timeout_s: float) -> None:
+        Add as many other open files as fit, because another client may have deleted them.
+        """
+        with self._reporting:
+            if self._has_ended.is_set():
+                return
+            deleted = self._deleted_open_inodes()
+            others = {node.inode for node in self._open_nodes() if not node.is_in_snapshot} - deleted
+            inodes = (*deleted, *others)[: m.OPEN_INODES_MAX]
+            self._send_retained(inodes, timeout_s=RENEW_S)
+            self._reported = deleted
+
+    def _send_retained(self, inodes: tuple[int, ...], timeout_s: float) -> None:
+        """Replace the list of retained files. An empty list is sent only if the masters may have another."""
+        assert self._reporting.locked()
         if inodes or self._may_retain:
-            self._may_retain = True
+            self._may_retain = True  # in case the call fails with an unknown outcome
             self._client.keep_open(inodes, timeout_s, self._holder)
             self._may_retain = bool(inodes)
 
     def _run(self, pause_s: float) -> None:
+        """Renew the lease periodically, first after `pause_s`. In between, report newly deleted open files."""
         due_s = time.monotonic() + pause_s
         while True:
             self._is_due.wait(due_s - time.monotonic())
@@ -101,10 +122,10 @@ class OpenFileLease:
                 if time.monotonic() >= due_s:
                     self.renew()
                     due_s = time.monotonic() + RENEW_S
-                elif self._deleted() <= self._reported:
+                elif self._deleted_open_inodes().issubset(self._reported):
                     self._has_ended.wait(CHECK_GAP_S)
                 else:
-                    self._retain()
+                    self._report_retained()
                     self._has_ended.wait(REPORT_GAP_S)
             except DfsError as error:
                 log.debug("mount_lease_not_renewed", reason=error.message)

@@ -27,8 +27,8 @@ from dfs.runtime.log import get_logger
 
 PAUSE_S: Final = 0.2  # between two attempts
 LOG_INTERVAL_S: Final = 60.0  # between log entries about one outage
-_FEED: Final = (m.FollowChanges, m.WatchInodes)  # a failure only invalidates caches
-
+_FEED: Final = (m.FollowChanges, m.WatchInodes)  # these never wait: a failure only invalidates caches
+_NO_REQUEST: Final = 0  # in place of a request ID: the thread must not wait
 
 log = get_logger(__name__)
 
@@ -43,20 +43,23 @@ def is_outage(error: DfsError) -> bool:
 
 
 class _PerThread(threading.local):
-    request = 0  # the ID of the FUSE request that may wait
+    request = _NO_REQUEST  # the ID of the FUSE request that may wait
 
 
 class OutageWaits(Interceptor):
-    """Thread-safe. The server maintains `callers` and `current`. Nothing waits unless `is_hard` is set."""
+    """Repeats failed calls during an outage, if `is_hard` is set. Thread-safe.
+
+    The FUSE server maintains `callers` and `current`, which tell whether a thread serves a request that needs a reply.
+    """
 
     def __init__(self, timeout_s: float) -> None:
         self._timeout_s = timeout_s
         self.is_hard = False
-        self.callers: dict[int, int] = {}  # by request ID: the calling thread, until it has its reply
+        self.callers: dict[int, int] = {}  # by request ID: the program's thread, until it has its reply
         self.current = _PerThread()
         self._lock = threading.Lock()
         self._waiting_count = 0
-        self._logged_s = -math.inf
+        self._logged_s = -math.inf  # when the current outage was last logged
 
     @property
     def is_waiting(self) -> bool:
@@ -64,13 +67,14 @@ class OutageWaits(Interceptor):
         return self._waiting_count > 0
 
     def outlasts(self, error: DfsError) -> bool:
-        """Return whether the programs on this mount must not get an error."""
+        """Return whether this mount waits out an error, instead of reporting it to a program."""
         return self.is_hard and is_outage(error)
 
     @contextmanager
     def suspended(self) -> Iterator[None]:
         """Let this thread's calls in the block fail at their timeout."""
-        request, self.current.request = self.current.request, 0
+        request = self.current.request
+        self.current.request = _NO_REQUEST
         try:
             yield
         finally:
@@ -81,7 +85,8 @@ class OutageWaits(Interceptor):
 
         A commit needs that, because the masters do not keep its chunks through a long outage.
         """
-        request, self.current.request = self.current.request, 0  # as `suspended`, which is slower
+        request = self.current.request
+        self.current.request = _NO_REQUEST  # as `suspended`, which is slower
         try:
             return step(*arguments, **options)
         except DfsError as error:
@@ -90,17 +95,20 @@ class OutageWaits(Interceptor):
             self.current.request = request
 
     def wrap_ask(self, ask: Ask) -> Ask:
+        """Repeat a query. A caller that is not patient still gets the errors that tell it to ask again later."""
+
         def waiting[T: m.Message](
             message: m.Message, reply: type[T], deadline: Deadline, *, is_patient: bool = True
         ) -> T:
             try:
                 return ask(message, reply, deadline, is_patient=is_patient)
             except DfsError as error:
+                request = _NO_REQUEST if isinstance(message, _FEED) else self.current.request
                 return self._wait(
-                    0 if isinstance(message, _FEED) else self.current.request,
+                    request,
                     error,
-                    lambda: ask(message, reply, self._deadline(), is_patient=is_patient),
-                    lambda error: is_patient or error.retry is not Retry.SAME,
+                    attempt=lambda: ask(message, reply, self._deadline(), is_patient=is_patient),
+                    may_repeat=lambda failure: is_patient or failure.retry is not Retry.SAME,
                 )
 
         return waiting
@@ -115,8 +123,8 @@ class OutageWaits(Interceptor):
                 return self._wait(
                     self.current.request,
                     error,
-                    lambda: change(build, reply, self._deadline()),
-                    lambda error: not error.may_have_happened,
+                    attempt=lambda: change(build, reply, self._deadline()),
+                    may_repeat=lambda failure: not failure.may_have_happened,
                 )
 
         return waiting
@@ -124,27 +132,32 @@ class OutageWaits(Interceptor):
     def resend(self, send: Send, message: m.Message, error: DfsError, sent_s: float) -> tuple[m.Message, bool]:
         """Repeat a mutation under its call ID, after the attempt that began at `sent_s` has failed."""
         assert isinstance(message, m.Mutation), "only mutations are sent"
-        doubts: list[DfsError] = []  # of the first attempt that may have been applied
+        is_in_doubt = False  # an attempt may have been applied; `sent_s` then stays the start of that attempt
 
-        def may_repeat(error: DfsError) -> bool:
-            if error.may_have_happened and not doubts:
-                doubts.append(error)
-            # The masters refuse any other call of an expired session, but the first one would open it again.
-            is_too_late = message.call.sequence == 1 and boot_s() + self._timeout_s - sent_s > RESEND_WITHIN_S
-            return not (doubts and is_too_late)
+        def may_repeat(failure: DfsError) -> bool:
+            nonlocal is_in_doubt
+            if failure.may_have_happened:
+                is_in_doubt = True
+            # The masters refuse any other call of an expired session, but the first one would open it again, and
+            # could be applied twice.
+            if is_in_doubt and message.call.sequence == 1:
+                next_attempt_ends_s = boot_s() + self._timeout_s
+                return next_attempt_ends_s - sent_s <= RESEND_WITHIN_S
+            return True
 
         def attempt() -> tuple[m.Message, bool]:
             nonlocal sent_s
-            sent_s = sent_s if doubts else boot_s()
+            if not is_in_doubt:
+                sent_s = boot_s()
             return send(message, self._deadline())
 
         try:
             reply, was_resent = self._wait(self.current.request, error, attempt, may_repeat)
-        except DfsError as last:
-            if doubts:
-                last.details[errors.MAY_HAVE_HAPPENED] = "yes"
+        except DfsError as last_error:
+            if is_in_doubt:
+                last_error.details[errors.MAY_HAVE_HAPPENED] = "yes"
             raise
-        return reply, was_resent or bool(doubts)
+        return reply, was_resent or is_in_doubt
 
     def _deadline(self) -> Deadline:
         return Deadline.after(self._timeout_s)
@@ -158,40 +171,46 @@ class OutageWaits(Interceptor):
     ) -> R:
         """Repeat a failed attempt for as long as the outage lasts and `request` needs a reply, or raise its error."""
         while self.outlasts(error) and request in self.callers and may_repeat(error):
-            self._begin(error, self.callers.get(request, 0))
+            self._begin_wait(error, caller=self.callers.get(request, 0))
             try:
                 time.sleep(PAUSE_S)
                 if request not in self.callers or not may_repeat(error):
                     break
                 result = attempt()
-            except DfsError as later:
-                error = later
+            except DfsError as next_error:
+                error = next_error
             else:
-                self._log_return()
+                self._log_end_of_outage()
                 return result
             finally:
                 with self._lock:
                     self._waiting_count -= 1
         raise error
 
-    def _begin(self, error: DfsError, caller: int) -> None:
+    def _begin_wait(self, error: DfsError, caller: int) -> None:
+        """Count a waiting thread, and log the outage unless that was done recently."""
         with self._lock:
             self._waiting_count += 1
-            if (now_s := time.monotonic()) < self._logged_s + LOG_INTERVAL_S:
+            now_s = time.monotonic()
+            if now_s < self._logged_s + LOG_INTERVAL_S:
                 return
             self._logged_s = now_s
         action = "calls wait until the cluster returns"
         log.warning("mount_waiting", process=caller, code=error.code, reason=error.message, action=action)
 
-    def _log_return(self) -> None:
+    def _log_end_of_outage(self) -> None:
         with self._lock:
-            logged_s, self._logged_s = self._logged_s, -math.inf
-        if logged_s > -math.inf:
+            was_logged = self._logged_s > -math.inf
+            self._logged_s = -math.inf
+        if was_logged:
             log.info("mount_wait_ended")
 
 
 class Resends(Interceptor):
-    """The part of `OutageWaits` that belongs behind the call journal, which must record each mutation once."""
+    """Repeats a mutation under its call ID, with `OutageWaits.resend`.
+
+    It is a separate interceptor because it belongs behind the call journal, which must record each mutation once.
+    """
 
     def __init__(self, waits: OutageWaits) -> None:
         self._waits = waits

@@ -23,7 +23,7 @@ from dfs.mount.fuse.error_numbers import error_number
 from dfs.mount.handover.formats import HELD_LOCKS
 from dfs.mount.handover.records import make_memory
 from dfs.mount.handover.state import HandoverState
-from dfs.mount.remote import delegations
+from dfs.mount.remote import delegation_policy, lock_delegate
 from dfs.net import messages as m
 from dfs.net.lock_ranges import LockKey
 from dfs.net.parts import LOCK_END
@@ -83,8 +83,8 @@ class Mount(Machine):
         """Abandon the daemon without any cleanup, and start its successor."""
         old, client = self.filesystem, self.client
         self.cut_off()
-        old._holder._has_ended.set()
-        if (thread := old._holder._thread) is not None:
+        old._holder._delegate._has_ended.set()
+        if (thread := old._holder._delegate._thread) is not None:
             thread.join()
         old._feed.close()
         old._lease.close()
@@ -123,10 +123,10 @@ class Mount(Machine):
     def is_delegate(self) -> bool:
         state = self.cluster.master("m1").state
         entry = state.parts.locks.delegation(LockKey(stat_path(state.parts, "/db").inode, False))
-        return entry is not None and entry.holder == self.filesystem._holder._delegate
+        return entry is not None and entry.holder == self.filesystem._holder._delegate.id
 
     def become_delegate(self) -> None:
-        for _ in range(delegations.UNLOCKS_MIN + 1):
+        for _ in range(delegation_policy.UNLOCKS_MIN + 1):
             assert self.lock() == self.unlock() == 0
         assert self.is_delegate
 
@@ -138,8 +138,8 @@ class Mount(Machine):
 
 @pytest.fixture
 def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryCluster]:
-    monkeypatch.setattr(delegations, "KEEP_S", 3600.0)
-    monkeypatch.setattr(delegations, "WAIT_MS", 50)
+    monkeypatch.setattr(delegation_policy, "KEEP_S", 3600.0)
+    monkeypatch.setattr(lock_delegate, "WAIT_MS", 50)
     with MemoryCluster(tmp_path, masters=3, chunk_servers=1, replication=1) as running:
         with running.client() as client:
             client.put(b"first", "/db")
@@ -213,7 +213,7 @@ def test_a_downgrade_commits_the_file(here: Mount) -> None:
 
 def test_an_old_delegation_is_returned(here: Mount, there: Mount, monkeypatch: pytest.MonkeyPatch) -> None:
     assert here.lock() == 0
-    monkeypatch.setattr(delegations, "KEEP_S", 0.0)
+    monkeypatch.setattr(delegation_policy, "KEEP_S", 0.0)
     wait_until(lambda: not here.is_delegate, WAIT_S, "the delegation is returned")
     here.cut_off()
     assert there.lock() == errno.EAGAIN
@@ -255,7 +255,8 @@ def test_an_unlock_during_an_uncertain_acquisition_is_not_lost(
 ) -> None:
     assert there.lock() == 0
     holder: Any = there.filesystem._holder
-    monkeypatch.setattr(holder, "_is_wanted", lambda _key: True)  # as if it was checked before that lock
+    monkeypatch.setattr(holder._usage, "is_worth_delegating", lambda _key: True)
+    monkeypatch.setattr(holder, "_can_delegate", lambda _key: True)  # as if it was checked before that lock
     there.cut_off()
     assert there.lock(owner=8) == errno.ETIMEDOUT
     assert there.unlock() == 0
@@ -325,8 +326,8 @@ def test_appends_under_a_lost_lock_are_never_committed(here: Mount, there: Mount
 def test_no_two_owners_hold_a_lock_while_delegations_move(
     here: Mount, there: Mount, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(delegations, "BACKOFF_S", 0.0)
-    monkeypatch.setattr(delegations, "UNLOCKS_MIN", 1)
+    monkeypatch.setattr(delegation_policy, "BACKOFF_S", 0.0)
+    monkeypatch.setattr(delegation_policy, "UNLOCKS_MIN", 1)
     inside = threading.Lock()
 
     def work(mount: Mount, owner: int) -> None:

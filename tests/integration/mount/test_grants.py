@@ -10,7 +10,7 @@ import pytest
 from dfs.client import ClusterAccess
 from dfs.master.state.commands import RevokeDirectories
 from dfs.mount.fuse import protocol as k
-from dfs.mount.remote.delegations import UNLOCKS_MIN
+from dfs.mount.remote.delegation_policy import UNLOCKS_MIN
 from dfs.net import messages as m
 from dfs.net.parts import LOCK_END, FileLock
 from dfs.testing.cluster import WAIT_S, wait_until

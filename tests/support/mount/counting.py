@@ -28,7 +28,7 @@ TIME_LIMITS: Final = {
     "dfs.mount.handlers.names.LOOKUPS_WITHIN_S": 30.0,  # less than the machine's uptime, which a first lookup sees
     "dfs.mount.data.prefetch.AGE_MAX_S": NEVER_S,
     "dfs.mount.commit.file_commit.COMMIT_AFTER_S": NEVER_S,
-    "dfs.mount.remote.delegations.KEEP_S": NEVER_S,
+    "dfs.mount.remote.delegation_policy.KEEP_S": NEVER_S,
     "dfs.mount.remote.lease.RENEW_S": NEVER_S,
     "dfs.mount.write_back.activity.WINDOW_S": NEVER_S,
     "dfs.mount.write_back.delegate.LEASE_FRACTION": 100,

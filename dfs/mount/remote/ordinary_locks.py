@@ -1,0 +1,208 @@
+"""The record of the locks that the masters have granted to this mount, as opposed to those under a delegation.
+
+The mount's `LockHolder` requests these locks under its *holder ID*. If its lease expires and another client takes one
+of them, that ID becomes invalid, and the holder moves the remaining locks to a new ID. The others are *lost*.
+
+The holder then forgets the lost locks, but their processes still rely on them. This record therefore keeps each lock,
+with the ID under which it was granted, until its process releases it. A mutation that depends on a lock carries that ID
+as its *fencing token* (dfs.mount.remote.fencing), so the masters reject it if the lock is lost.
+
+The record is also in the handover state, so that the next daemon continues the fencing.
+"""
+
+import threading
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from dfs.client.calls.locks import HolderListener, LockHolder, OwnerKey, owner_key
+from dfs.mount.handover.formats import HeldLocksNote
+from dfs.mount.handover.state import HandoverState
+from dfs.mount.remote.fencing import Protects, Scope, Sessions, session_of
+from dfs.net.lock_ranges import Lock, LockKey, with_lock, without_range
+from dfs.net.parts import FileLock
+from dfs.rules.ids import ID_SIZE
+
+_NO_HOLDER: Final = bytes(ID_SIZE)  # a token that the masters never accept
+
+
+def key_of(lock: FileLock) -> LockKey:
+    return LockKey(lock.inode, lock.is_flock)
+
+
+def range_of(lock: FileLock) -> Lock:
+    """Return a requested lock as an entry of its file's lock list. The mount's own lists name no holder."""
+    return Lock(lock.start, lock.end, holder=b"", owner=lock.owner, is_exclusive=lock.is_exclusive, pid=lock.pid)
+
+
+def file_lock_of(key: LockKey, lock: Lock) -> FileLock:
+    """Reverse `key_of` and `range_of`."""
+    return FileLock(
+        inode=key.inode,
+        owner=lock.owner,
+        is_flock=key.is_flock,
+        is_exclusive=lock.is_exclusive,
+        start=lock.start,
+        end=lock.end,
+        pid=lock.pid,
+    )
+
+
+@dataclass(slots=True)
+class _LockedFile:
+    """The locks on one file. `record_key` and `slot` identify their record in the handover state."""
+
+    holder_id: bytes  # the locks are lost if this is not the holder's current ID
+    scope: Scope
+    record_key: int
+    locks: tuple[Lock, ...] = ()
+    slot: int | None = None
+
+
+class OrdinaryLocks(HolderListener):
+    """The granted locks, by file. Thread-safe."""
+
+    def __init__(self, holder: LockHolder, handover: HandoverState, discard: Callable[[list[Scope]], None]) -> None:
+        """`discard` drops the dirty data that may have been written under lost locks."""
+        self._holder = holder
+        self._handover = handover
+        self._discard = discard
+        self._lock = threading.Lock()
+        self._files: dict[LockKey, _LockedFile] = {}
+        self._holder_id = holder.id
+        # Until `on_resume`: the previous daemon's owners that a later request will unlock. Only their locks are taken
+        # over, because the lost lock of any other owner would fence forever.
+        self._inherited: set[OwnerKey] = {(note.inode, note.is_flock, note.owner) for _, note in handover.lock_owners()}
+        self._inherited.update(owner_key(lock) for _, lock in handover.deferred_unlocks())
+        holder.listener = self
+        if (previous_id := handover.lock_holder()) is not None:
+            self._resume(previous_id)
+
+    def _resume(self, holder_id: bytes) -> None:
+        """Take over the holder ID of the previous daemon, and the locks that it has recorded."""
+        self._holder_id = holder_id
+        valid_owners: list[OwnerKey] = []
+        for record, note in self._handover.held_locks():
+            inode, is_flock = note.key
+            locks = tuple(lock for lock in note.locks if (inode, is_flock, lock.owner) in self._inherited)
+            if not locks:
+                self._handover.records.drop([record.slot])
+                continue
+            scope = Scope(inode, Sessions(*note.sessions))
+            self._files[note.key] = _LockedFile(
+                holder_id=note.holder, scope=scope, record_key=record.key, locks=locks, slot=record.slot
+            )
+            if note.holder == holder_id:
+                valid_owners += [(inode, is_flock, lock.owner) for lock in locks]
+        self._holder.resume(holder_id, valid_owners, self._handover.owed_unlocks())
+
+    def has(self, key: LockKey, owner: int) -> bool:
+        return any(lock.owner == owner for lock in self.locks(key))
+
+    def locks(self, key: LockKey) -> tuple[Lock, ...]:
+        file = self._files.get(key)
+        return () if file is None else file.locks
+
+    def is_lost(self, key: LockKey) -> bool:
+        with self._lock:
+            file = self._files.get(key)
+            return file is not None and file.holder_id != self._holder_id
+
+    def token(self, change: Scope, is_protected: Protects) -> tuple[bytes, bool]:
+        """Return the holder ID of the locks on which a change depends, or b"", and whether one of them is lost.
+
+        The ID of a lost lock takes precedence. If the lease is in doubt, this waits briefly for its renewal.
+        """
+        if not self._files and not self._inherited:
+            return b"", False
+        if self._inherited or any(is_protected(file.scope, change) for file in tuple(self._files.values())):
+            self._holder.await_renewal()
+        with self._lock:
+            holder_ids = {file.holder_id for file in self._files.values() if is_protected(file.scope, change)}
+            lost_ids = holder_ids - {self._holder_id}
+        if lost_ids:
+            return min(lost_ids), True
+        return min(holder_ids, default=b""), False
+
+    def add(self, key: LockKey, locks: Iterable[Lock], sessions: Sessions, asked_as: bytes) -> None:
+        """Record new locks. `asked_as` is the ID that the holder had before it requested them."""
+        with self._lock:
+            for lock in locks:
+                file = self._get_or_add(key)
+                has_new_id = asked_as != self._holder_id
+                if has_new_id and not self._holder.may_have(key.inode, lock.owner, is_flock=key.is_flock):
+                    file.holder_id = _NO_HOLDER  # it was lost right after the grant
+                file.scope.sessions.update(sessions)
+                self._set_locks(key, file, with_lock(file.locks, lock))
+
+    def remove(self, key: LockKey, lock: Lock) -> None:
+        """Record an unlock. After the last one of a file whose locks are lost, discard the dependent dirty data."""
+        with self._lock:
+            file = self._files.get(key)
+            if file is None:
+                return
+            remaining = without_range(file.locks, lock)
+            is_lost = file.holder_id != self._holder_id
+            if remaining or not is_lost:
+                self._set_locks(key, file, remaining)
+                return
+            file.locks = ()
+        # The entry and its record stay for now, so that the token still stops background commits, even a successor's.
+        self._discard([file.scope])
+        with self._lock:
+            if self._files.get(key) is file and not file.locks:
+                self._set_locks(key, file, ())
+
+    def _get_or_add(self, key: LockKey) -> _LockedFile:
+        assert self._lock.locked()
+        if key not in self._files:
+            scope = Scope(key.inode, Sessions())
+            self._files[key] = _LockedFile(self._holder_id, scope, record_key=self._handover.records.next_sequence())
+        return self._files[key]
+
+    def _set_locks(self, key: LockKey, file: _LockedFile, locks: Sequence[Lock]) -> None:
+        """Replace the locks on a file, also in the handover state. A file without locks is forgotten."""
+        assert self._lock.locked()
+        file.locks = tuple(locks)
+        if locks:
+            note = HeldLocksNote(key=key, holder=file.holder_id, sessions=file.scope.sessions.ids, locks=file.locks)
+            file.slot = self._handover.save_held_locks(file.record_key, note, file.slot)
+        else:
+            self._handover.records.drop([] if file.slot is None else [file.slot])
+            del self._files[key]
+
+    # --- events of the holder; see `HolderListener` ---------------------------------------------------------
+
+    def on_use(self, holder: bytes) -> None:
+        self._handover.save_lock_holder(holder)
+
+    def on_owe(self, owed: Sequence[FileLock]) -> None:
+        self._handover.save_owed_unlocks(owed)
+
+    def on_replace(self, holder: bytes, kept: Sequence[FileLock]) -> None:
+        """Move the files with `kept` locks to the new ID. The others keep their old ID, which makes them lost."""
+        with self._lock:
+            for key in set(map(key_of, kept)):
+                file = self._files.get(key)
+                if file is not None and file.holder_id == self._holder_id:
+                    file.holder_id = holder
+                    self._set_locks(key, file, file.locks)
+            self._holder_id = holder
+
+    def on_resume(self, locks: Sequence[FileLock], owed: Sequence[FileLock]) -> None:
+        """Add the locks that the previous daemon was granted, but has not recorded, except those that it unlocked."""
+        with self._lock:
+            inherited = self._inherited
+            self._inherited = set()
+            recorded = set(self._files)
+            for lock in locks:
+                key = key_of(lock)
+                if owner_key(lock) in inherited and key not in recorded:
+                    file = self._get_or_add(key)
+                    file.scope.sessions.add(session_of(lock.pid))
+                    self._set_locks(key, file, with_lock(file.locks, range_of(lock)))
+            for unlock in owed:
+                key = key_of(unlock)
+                if key not in recorded and key in self._files:
+                    file = self._files[key]
+                    self._set_locks(key, file, without_range(file.locks, range_of(unlock)))
