@@ -1,4 +1,8 @@
-"""Decides when a directory changes often enough for a delegation, which costs two Raft entries. No I/O."""
+"""Decides when a directory changes often enough for a delegation. No I/O.
+
+Under the *delegation* of a directory, the mount sends its changes there in batches, instead of one Raft entry each.
+Acquiring and returning it costs two entries, so it pays only for a series of changes.
+"""
 
 from typing import Final
 
@@ -12,22 +16,26 @@ class Activity:
     """Counts the changes that were not deferred, by the inode of their directory. Not thread-safe."""
 
     def __init__(self) -> None:
-        self._counts: dict[int, tuple[int, float]] = {}  # with the time of the last change, or the end of a pause
+        # Each count comes with the time of the last change. A time in the future is the end of a pause.
+        self._counts: dict[int, tuple[int, float]] = {}
 
     def count(self, directory: int, now_s: float) -> bool:
         """Count a change, and return whether to ask for the delegation first."""
         count, last_s = self._counts.get(directory, (0, now_s))
-        if now_s < last_s:
+        if now_s < last_s:  # paused
             return False
-        count = count if now_s - last_s <= WINDOW_S else 0
+        if now_s - last_s > WINDOW_S:
+            count = 0
         self._set(directory, count + 1, now_s)
         return count >= ACQUIRE_AFTER_CHANGES
 
     def expect(self, directory: int, now_s: float) -> None:
-        """Ask at the next change, because more will probably follow."""
-        self._set(directory, ACQUIRE_AFTER_CHANGES, max(now_s, self._counts.get(directory, (0, 0.0))[1]))
+        """Ask at the next change, because more will probably follow. A pause stays in effect."""
+        _count, last_s = self._counts.get(directory, (0, 0.0))
+        self._set(directory, ACQUIRE_AFTER_CHANGES, max(now_s, last_s))
 
     def pause(self, directory: int, now_s: float) -> None:
+        """Ask again only after `REFUSED_PAUSE_S`, because the masters have refused the delegation."""
         self._set(directory, ACQUIRE_AFTER_CHANGES, now_s + REFUSED_PAUSE_S)
 
     def _set(self, directory: int, count: int, time_s: float) -> None:

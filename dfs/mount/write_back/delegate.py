@@ -1,4 +1,14 @@
-"""The mount's side of one delegate ID: its subtrees, its allowance, its lease, and the times of its changes."""
+"""What a mount may do under its directory delegations without asking the masters.
+
+A *delegation* reserves a subtree for one mount, which then answers changes there itself and sends them later. The mount
+holds all of its delegations under one ID, that of the *delegate*. To give the same answers as the masters, it needs:
+
+- A *lease*. The masters *recall* a delegation that another client needs, and revoke it if the mount does not return it
+  in time. The mount therefore relies on its delegations only for a short time after it has last asked for recalls.
+- An *allowance*: the number of names and bytes that the masters have reserved for it in the quotas, and ranges of
+  unused numbers for new inodes and revisions.
+- An estimate of the masters' clock, for the times of its changes.
+"""
 
 import math
 import time
@@ -14,7 +24,7 @@ from dfs.net import messages as m
 from dfs.runtime.clock import boot_s
 
 LEASE_FRACTION: Final = 0.25  # of the recall timeout; the rest allows for clock drift, and for sending the changes
-_MASTER_RESOLUTION_US: Final = 1000
+_MASTER_RESOLUTION_US: Final = 1000  # the masters' clock counts milliseconds
 
 
 def lease_s() -> float:
@@ -23,7 +33,7 @@ def lease_s() -> float:
 
 
 class DelegateNote(msgspec.Struct, array_like=True):
-    """The record from which a successor sends the queue. `start` is the index of the delegate's first change."""
+    """The handover record with which the next daemon sends the queue. `start` is the index of its first change."""
 
     id: bytes
     start: int
@@ -34,60 +44,81 @@ class Delegate:
     """Not thread-safe. Times that end in `_s` are those of `boot_s`, which advances during a suspend."""
 
     def __init__(self, note: DelegateNote, slot: int) -> None:
-        self.note, self.slot = note, slot
-        self.view, self.pace = View(), Pace()
+        self.note = note
+        self.slot = slot  # of `note` in the handover state
+        self.view = View()
+        self.pace = Pace()
         self.is_inline = False  # the chunk servers have refused its data; see dfs.mount.write_back.batches
         self.is_ending = False  # it takes no more changes, and is returned when the queue is empty
-        self.valid_until_s = -math.inf
-        self.used_s = boot_s()
-        self._names = self._size = 0
-        self._numbers: tuple[tuple[int, int], ...] = ()
-        self._last_number = self._last_time_us = 0
-        self._offsets_us = 0, 0  # the bounds of the masters' time minus `boot_s`
+        self.valid_until_s = -math.inf  # the end of the lease
+        self.used_s = boot_s()  # the last grant or change
+        # What is left of the allowance.
+        self._names_left = 0
+        self._size_left = 0
+        self._number_ranges: tuple[tuple[int, int], ...] = ()
+        self._last_number = 0
+        # The masters' time is `boot_s` plus an offset between these bounds.
+        self._offset_min_us = 0
+        self._offset_max_us = 0
+        self._last_time_us = 0  # of the latest known change
 
     @property
     def is_valid(self) -> bool:
+        """Whether requests may be answered from the view."""
         return not self.is_ending and boot_s() < self.valid_until_s
 
     def take_grant(self, inode: int, grant: m.DirectoryGrant, asked_s: float) -> None:
-        if not self.view.roots:  # a later grant does not show that there is no recall
+        """Add the delegation of a directory, which was requested at `asked_s`."""
+        if not self.view.roots:  # only the first grant starts the lease: a later one does not rule out a recall
             self.valid_until_s = asked_s + lease_s()
         roots = {**self.view.roots, inode: grant.path}
-        self.view.set_roots({inode: path for inode, path in roots.items() if path in grant.directories})
-        self.note.replication, self.used_s = grant.replication, boot_s()
-        earliest_us = grant.time_us - int(self.used_s * 1e6)
-        self._offsets_us = earliest_us, grant.time_us + _MASTER_RESOLUTION_US - int(asked_s * 1e6)
+        self.view.set_roots({root: path for root, path in roots.items() if path in grant.directories})
+        self.note.replication = grant.replication
+        now_s = boot_s()
+        self.used_s = now_s
+        # The masters read their clock at some time between the request and now.
+        self._offset_min_us = grant.time_us - int(now_s * 1e6)
+        self._offset_max_us = grant.time_us + _MASTER_RESOLUTION_US - int(asked_s * 1e6)
         self.see_time(grant.time_us)
-        self.allow(grant.allowance, ())
+        self.allow(grant.allowance, unsent=())
 
     def allow(self, allowance: m.Allowance, unsent: Collection[Queued]) -> None:
-        self._names = allowance.names - sum(queued.change.is_creation for queued in unsent)
-        self._size = allowance.size - sum(len(queued.data) for queued in unsent)
-        self._numbers = allowance.numbers
+        """Replace the allowance by one from the masters, who have not charged the `unsent` changes to it yet."""
+        self._names_left = allowance.names - sum(queued.change.is_creation for queued in unsent)
+        self._size_left = allowance.size - sum(len(queued.data) for queued in unsent)
+        self._number_ranges = allowance.numbers
 
     def next_number(self) -> int:
         """Return the next inode or revision, or 0 if all are used."""
-        for start, end in self._numbers:
+        for start, end in self._number_ranges:
             if self._last_number + 1 < end:
                 return max(start, self._last_number + 1)
         return 0
 
     def next_time_us(self) -> int:
-        """Return the local time, corrected as far as it is known to differ from that of the masters."""
-        boot_us, (earliest_us, latest_us) = int(boot_s() * 1e6), self._offsets_us
-        return max(min(time.time_ns() // 1000, boot_us + latest_us), boot_us + earliest_us, self._last_time_us + 1)
+        """Return the time for a new change, which is later than that of any earlier one.
+
+        It is the local time, corrected as far as that is known to differ from the time of the masters.
+        """
+        boot_us = int(boot_s() * 1e6)
+        earliest_us = boot_us + self._offset_min_us
+        latest_us = boot_us + self._offset_max_us
+        local_us = time.time_ns() // 1000
+        return max(min(local_us, latest_us), earliest_us, self._last_time_us + 1)
 
     def see_time(self, time_us: int) -> None:
         """Make later changes newer than one that the masters have dated."""
         self._last_time_us = max(self._last_time_us, time_us)
 
     def spend(self, change: m.DeferredChange, size: int) -> bool:
-        """Charge a change to the allowance; return False if it does not fit."""
-        names = change.is_creation
-        if names > self._names or size > self._size:
+        """Charge a change that writes `size` bytes to the allowance; return False if it does not fit."""
+        name_count = 1 if change.is_creation else 0
+        if name_count > self._names_left or size > self._size_left:
             return False
-        self._names -= names
-        self._size -= size
-        self._last_number, self._last_time_us = change.number or self._last_number, change.time_us
+        self._names_left -= name_count
+        self._size_left -= size
+        if change.number:
+            self._last_number = change.number
+        self._last_time_us = change.time_us
         self.used_s = boot_s()
         return True

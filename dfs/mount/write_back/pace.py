@@ -1,4 +1,8 @@
-"""Limits the queue by the time that it takes to send, so that a recall is answered soon on any link. No I/O."""
+"""Limits the queue of deferred changes by the time that it takes to send. No I/O.
+
+When another client needs a delegated directory, the masters *recall* the delegation. That client then waits until the
+mount has sent its whole queue, so the queue must be short on a slow link.
+"""
 
 from typing import Final
 
@@ -9,10 +13,11 @@ CONCLUSIVE_S: Final = 0.25  # a faster batch may have been too small to show the
 QUEUE_SIZE_MIN: Final = MOUNT_PACKED_SIZE_MAX  # bytes
 QUEUE_SIZE_FIRST: Final = 1536 * 1024  # until a batch was measured; 3 seconds at 4 Mbit/s
 QUEUE_SIZE_MAX: Final = 16 * 1024 * 1024  # the masters keep this much memory free for inline chunks
+_DURATION_MIN_S: Final = 1e-6  # prevents a division by zero
 
 
 class Pace:
-    """Not thread-safe."""
+    """The size limits of the queue and of a batch, in bytes. Not thread-safe."""
 
     def __init__(self) -> None:
         self.queue_size_max = QUEUE_SIZE_FIRST
@@ -22,7 +27,8 @@ class Pace:
         return min(PACK_SIZE, self.queue_size_max)
 
     def record(self, size: int, duration_s: float) -> None:
-        """Record how long a batch took to store and commit."""
-        allowed = int(size * QUEUE_S / max(duration_s, 1e-6))
-        allowed = allowed if duration_s >= CONCLUSIVE_S else max(allowed, self.queue_size_max)
-        self.queue_size_max = min(max(allowed, QUEUE_SIZE_MIN), QUEUE_SIZE_MAX)
+        """Adapt the limits to how long a batch of `size` bytes took to store and commit."""
+        sendable_size = int(size * QUEUE_S / max(duration_s, _DURATION_MIN_S))
+        if duration_s < CONCLUSIVE_S:  # such a batch can only raise the limit
+            sendable_size = max(sendable_size, self.queue_size_max)
+        self.queue_size_max = min(max(sendable_size, QUEUE_SIZE_MIN), QUEUE_SIZE_MAX)

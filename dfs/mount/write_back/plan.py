@@ -1,6 +1,11 @@
 """Computes the result that the masters will give to a mutation, so that the mount can defer it. No I/O.
 
-Only a certain success is computed here. Anything else raises `Undecided`, so every error comes from the masters.
+Under the *delegation* of a directory, no other client can change that subtree, so the mount's *view* of it determines
+the result. The mount can then *defer* the mutation: it replies at once, and sends the change to the masters later. The
+rules for attributes are those that the masters use (dfs.net.attributes).
+
+Only a certain success is computed here. Anything else raises `Undecided`, and the mutation is then sent to the masters
+at once. Every error therefore comes from them.
 """
 
 import stat
@@ -11,16 +16,18 @@ from msgspec.structs import replace
 
 from dfs import paths
 from dfs.errors import DfsError
-from dfs.mount.write_back.view import Undecided, View, as_replied, split_request_path
+from dfs.mount.write_back.view import FeedEntry, Undecided, View, as_replied, split_request_path
 from dfs.net import attributes as rules
 from dfs.net import messages as m
 from dfs.net.directory_keys import IMPLICIT
 from dfs.net.parts import TIME_NOW, FileStatus, Kind, NewAttributes, split_time
 from dfs.rules import acl
 
-_NOTHING: Final = NewAttributes()
+_NO_ATTRIBUTES: Final = NewAttributes()
 _EXTENTS_MAX: Final = 32  # a longer list may count towards the limit of the cluster
-_TYPES: Final = (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK, stat.S_IFIFO, stat.S_IFSOCK)
+_DEFERRABLE_TYPES: Final = (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK, stat.S_IFIFO, stat.S_IFSOCK)
+
+type Update = tuple[str, FileStatus | None]  # a path and its new status in the view; None removes the entry
 
 
 class Credentials(NamedTuple):
@@ -31,126 +38,190 @@ class Credentials(NamedTuple):
 
 
 class Context(NamedTuple):
-    """`number` is the next inode or revision, and `size` that of the data which comes with the mutation."""
+    """All that the result depends on, apart from the mutation itself."""
 
     view: View
     credentials: Credentials
-    replication: int
-    time_us: int
-    number: int
-    size: int
+    replication: int  # of the data of deferred changes
+    time_us: int  # of this change
+    number: int  # the next unused inode or revision
+    size: int  # of the data that comes with the mutation
 
 
 class Plan(NamedTuple):
-    """`updates` are the new entries of the view, in order. `entries` are the changes as the change feed has them."""
+    """The result of a mutation."""
 
-    change: m.DeferredChange
-    reply: m.Message
-    updates: tuple[tuple[str, FileStatus | None], ...]
-    entries: tuple[tuple[int, str, int], ...]
+    change: m.DeferredChange  # to send to the masters later
+    reply: m.Message  # to give to the caller now
+    updates: tuple[Update, ...]  # to apply to the view, in order
+    entries: tuple[FeedEntry, ...]  # that it changes
 
 
 def plan(context: Context, message: m.Mutation) -> Plan:
-    """Raise `Undecided` or `Unloaded` unless the result of a mutation of the mount is certain."""
+    """Return the result of a mutation. Raise `Undecided` if it is not certain, or `Unloaded` as the view does."""
+    planner = _PLANNERS[type(message)]
     try:
-        return _PLANNERS[type(message)](context, message)
+        return planner(context, message)
     except DfsError:
         raise Undecided from None
 
 
 def _create(context: Context, message: m.CreateFile | m.MakeDirectory) -> Plan:
-    view, new, is_file = context.view, message.attributes or _NOTHING, isinstance(message, m.CreateFile)
-    path, directory = _new_entry(view, message.path)
+    view = context.view
+    requested = message.attributes or _NO_ATTRIBUTES
+    is_file = isinstance(message, m.CreateFile)
     link = getattr(message, "link", b"")
-    kind = stat.S_IFMT(new.mode or 0) if is_file else stat.S_IFDIR
-    if view.get(path) is not None or new.mode is None or kind not in _TYPES or len(link) > rules.LINK_SIZE_MAX:
+    path, directory = _resolve_new_entry(view, message.path)
+    if view.get(path) is not None or requested.mode is None:
+        raise Undecided
+    file_type = stat.S_IFMT(requested.mode) if is_file else stat.S_IFDIR
+    if file_type not in _DEFERRABLE_TYPES or len(link) > rules.LINK_SIZE_MAX:
         raise Undecided
     if context.credentials.owner is not None:
-        new = replace(new, creator=context.credentials.owner)
-    default = rules.default_mode(kind)
-    inheritance = rules.inheritance_of(_attributes(directory))
-    made = rules.new_entry(inheritance, default, context.replication if is_file else 0, new, link)
-    _require_permitted(context, message, new, made)
-    number, kind = context.number, Kind.FILE if is_file else Kind.DIRECTORY
-    empty = FileStatus(path, kind, len(link), 0, 0, number, number if is_file else 0, made.replication, 0, link=link)
-    status = _changed(context, empty, made, _mtime_ns(context, new))
-    action = m.Action.CREATE_FILE if is_file else m.Action.MAKE_DIRECTORY
-    change = m.DeferredChange(action, (path,), (_expected(None, directory.inode),), context.time_us, number, new, link)
-    updates = (path, status), _touched(context, directory)
-    return Plan(change, m.StatReply(as_replied(status)), updates, (view.entry(path, number),))
+        requested = replace(requested, creator=context.credentials.owner)
+    default_mode = rules.default_mode(file_type)
+    inheritance = rules.inheritance_of(_attributes_of(directory))
+    replication = context.replication if is_file else 0
+    attributes = rules.new_entry(inheritance, default_mode, replication, new=requested, link=link)
+    _require_permitted(context, message, requested, attributes)
+    inode = context.number
+    empty = FileStatus(
+        path=path,
+        kind=Kind.FILE if is_file else Kind.DIRECTORY,
+        size=len(link),
+        stored_size=0,
+        mtime_ms=0,
+        inode=inode,
+        version=inode if is_file else 0,
+        replication=attributes.replication,
+        extent_count=0,
+        link=link,
+    )
+    status = _with_attributes(context, empty, attributes, _mtime_ns(context, requested))
+    change = m.DeferredChange(
+        action=m.Action.CREATE_FILE if is_file else m.Action.MAKE_DIRECTORY,
+        paths=(path,),
+        expected=(_expected(None, directory.inode),),
+        time_us=context.time_us,
+        number=inode,
+        attributes=requested,
+        link=link,
+    )
+    updates = ((path, status), _touched(context, directory))
+    return Plan(change, m.StatReply(as_replied(status)), updates, entries=(view.entry(path, inode),))
 
 
 def _write(context: Context, message: m.CommitFile | m.AppendExtents) -> Plan:
-    old = context.view.existing(context.view.resolve(*split_request_path(message.path)))
-    size, count = context.size, int(context.size > 0)
+    """Plan the replacement of a file's content, or an append. The new data is one extent."""
+    view = context.view
+    old = view.existing(view.resolve(*split_request_path(message.path)))
+    size = context.size
+    extent_count = 1 if size else 0
     if isinstance(message, m.CommitFile):
-        action, new, is_expected = m.Action.REPLACE_CONTENT, message.attributes, message.version == old.version
+        action = m.Action.REPLACE_CONTENT
+        requested = message.attributes or _NO_ATTRIBUTES
+        is_current = message.version == old.version
+        directory, _name, _inode = view.entry(old.path, old.inode)
     else:
+        action = m.Action.APPEND
         mtime_us, rest_ns = split_time(message.mtime_ns) if message.mtime_ns else (None, 0)
-        action, new = m.Action.APPEND, NewAttributes(mtime_us=mtime_us, mtime_rest_ns=rest_ns)
-        size, count, is_expected = size + old.size, count + old.extent_count, message.seen == (old.version, old.size)
+        requested = NewAttributes(mtime_us=mtime_us, mtime_rest_ns=rest_ns)
+        is_current = message.seen == (old.version, old.size)
+        directory = 0
+        size += old.size
+        extent_count += old.extent_count
     is_plain = stat.S_ISREG(old.mode) and not old.hole_size and old.replication == context.replication
-    if not (is_expected and is_plain) or old.version >= context.number or count > _EXTENTS_MAX:
+    if not is_current or not is_plain:
         raise Undecided
-    new = new or _NOTHING
-    made = rules.without_content_xattrs(rules.changed(_attributes(old), new))
-    _require_permitted(context, message, new, made)
-    written = replace(old, size=size, stored_size=size * old.replication, version=context.number, extent_count=count)
-    directory = context.view.entry(old.path, old.inode)[0] if action is m.Action.REPLACE_CONTENT else 0
-    expected = (_expected(old, directory),)
+    revision = context.number
+    if revision <= old.version or extent_count > _EXTENTS_MAX:
+        raise Undecided
+    attributes = rules.without_content_xattrs(rules.changed(_attributes_of(old), requested))
+    _require_permitted(context, message, requested, attributes)
+    written = replace(old, size=size, stored_size=size * old.replication, version=revision, extent_count=extent_count)
+    status = _with_attributes(context, written, attributes, _mtime_ns(context, requested))
     change = m.DeferredChange(
-        action, (old.path,), expected, context.time_us, context.number, new, draft=message.call.draft
+        action=action,
+        paths=(old.path,),
+        expected=(_expected(old, directory),),
+        time_us=context.time_us,
+        number=revision,
+        attributes=requested,
+        draft=message.call.draft,
     )
-    return _in_place(context, change, _changed(context, written, made, _mtime_ns(context, new)))
+    return _plan_in_place(context, change, status)
 
 
 def _set_attributes(context: Context, message: m.SetAttributes) -> Plan:
-    old, new = context.view.existing(context.view.resolve(*split_request_path(message.path))), message.attributes
-    may_exceed = context.credentials.is_key and new.xattrs  # a key does not see all attributes that count
-    if message.inode != old.inode or message.version or IMPLICIT in old.xattrs or may_exceed:
+    view = context.view
+    old = view.existing(view.resolve(*split_request_path(message.path)))
+    requested = message.attributes
+    if message.inode != old.inode or message.version or IMPLICIT in old.xattrs:
+        raise Undecided
+    if context.credentials.is_key and requested.xattrs:  # a key does not see all attributes that count for the limit
         raise Undecided
     if old.kind is Kind.DIRECTORY:
-        context.view.require_listed(old.path)
-    made = rules.changed(_attributes(old), new)
-    _require_permitted(context, message, new, made)
-    mtime_ns = old.mtime_ns if new.mtime_us is None else _mtime_ns(context, new)
-    change = m.DeferredChange(m.Action.SET_ATTRIBUTES, (old.path,), (_expected(old),), context.time_us, 0, new)
-    return _in_place(context, change, _changed(context, old, made, mtime_ns))
+        view.require_listed(old.path)
+    attributes = rules.changed(_attributes_of(old), requested)
+    _require_permitted(context, message, requested, attributes)
+    mtime_ns = old.mtime_ns if requested.mtime_us is None else _mtime_ns(context, requested)
+    change = m.DeferredChange(
+        action=m.Action.SET_ATTRIBUTES,
+        paths=(old.path,),
+        expected=(_expected(old),),
+        time_us=context.time_us,
+        attributes=requested,
+    )
+    return _plan_in_place(context, change, _with_attributes(context, old, attributes, mtime_ns))
 
 
 def _delete(context: Context, message: m.Delete) -> Plan:
-    path, directory = _entry(context.view, message.path)
+    path, directory = _resolve_entry(context.view, message.path)
     old = context.view.existing(path)
     if old.kind is not Kind.FILE or message.inode not in (0, old.inode) or message.version:
         raise Undecided
     action = m.Action.DELETE_PERMANENTLY if message.skip_trash else m.Action.DELETE
-    return _removal(context, action, directory, old, m.DeleteReply(old.kind, 1, old.size, 0, 0, context.time_us))
+    reply = m.DeleteReply(old.kind, file_count=1, size=old.size, expires_ms=0, trash_id=0, changed_us=context.time_us)
+    return _plan_removal(context, action, old, directory=directory, reply=reply)
 
 
 def _remove_directory(context: Context, message: m.RemoveDirectory) -> Plan:
-    path, directory = _entry(context.view, message.path)
+    path, directory = _resolve_entry(context.view, message.path)
     old = context.view.existing(path)
     if context.view.names(path):
         raise Undecided
-    return _removal(context, m.Action.REMOVE_DIRECTORY, directory, old, m.Done())
+    return _plan_removal(context, m.Action.REMOVE_DIRECTORY, old, directory=directory, reply=m.Done())
 
 
 def _rename(context: Context, message: m.Rename) -> Plan:
-    """Renaming a directory would change the paths in it. Two subtrees may have different quotas."""
     view = context.view
-    (source, directory), (target, new_directory) = _entry(view, message.source), _new_entry(view, message.target)
-    old, replaced = view.existing(source), view.get(target)
-    if old.kind is not Kind.FILE or view.root_of(directory.path) != view.root_of(new_directory.path):
+    source, source_directory = _resolve_entry(view, message.source)
+    target, target_directory = _resolve_new_entry(view, message.target)
+    moved = view.existing(source)
+    replaced = view.get(target)
+    if moved.kind is not Kind.FILE:  # renaming a directory would change the paths in it
         raise Undecided
-    if message.whiteout or (replaced and (replaced is old or replaced.kind is not Kind.FILE or not message.overwrite)):
+    if view.root_of(source_directory.path) != view.root_of(target_directory.path):  # their quotas may differ
         raise Undecided
-    status = replace(old, path=target, ctime_us=context.time_us)
-    expected = _expected(old, directory.inode), _expected(replaced, new_directory.inode)
-    change = m.DeferredChange(m.Action.RENAME, (source, target), expected, context.time_us)
-    touched = dict([_touched(context, directory), _touched(context, new_directory)])
-    updates = (source, None), (target, status), *touched.items()
-    entries = view.entry(source, old.inode), view.entry(target, (replaced or old).inode)
-    return Plan(change, m.StatReply(as_replied(status)), updates, entries)
+    if message.whiteout:
+        raise Undecided
+    if replaced is not None:
+        is_replaceable = message.overwrite and replaced.kind is Kind.FILE and replaced is not moved
+        if not is_replaceable:
+            raise Undecided
+    status = replace(moved, path=target, ctime_us=context.time_us)
+    change = m.DeferredChange(
+        action=m.Action.RENAME,
+        paths=(source, target),
+        expected=(_expected(moved, source_directory.inode), _expected(replaced, target_directory.inode)),
+        time_us=context.time_us,
+    )
+    updates: list[Update] = [(source, None), (target, status), _touched(context, source_directory)]
+    if target_directory.path != source_directory.path:
+        updates.append(_touched(context, target_directory))
+    target_inode = moved.inode if replaced is None else replaced.inode
+    entries = (view.entry(source, moved.inode), view.entry(target, target_inode))
+    return Plan(change, m.StatReply(as_replied(status)), tuple(updates), entries)
 
 
 _PLANNERS: Final[dict[type[m.Mutation], Callable[[Context, Any], Plan]]] = {
@@ -163,71 +234,105 @@ _PLANNERS: Final[dict[type[m.Mutation], Callable[[Context, Any], Plan]]] = {
     m.RemoveDirectory: _remove_directory,
     m.Rename: _rename,
 }
+# The types of the mutations that can be deferred, except the writes.
 WITHOUT_DATA: Final = frozenset(kind for kind, planner in _PLANNERS.items() if planner is not _write)
 
 
-def _entry(view: View, request_path: str) -> tuple[str, FileStatus]:
-    """Return the path of an entry and the status of its directory."""
+def _resolve_entry(view: View, request_path: str) -> tuple[str, FileStatus]:
+    """Return the full path of an entry and the status of its directory."""
     inode, name = split_request_path(request_path)
     if not name:
         raise Undecided
-    return view.resolve(inode, name), view.existing(view.resolve(inode))
+    path = view.resolve(inode, name)
+    directory = view.existing(view.resolve(inode))
+    return path, directory
 
 
-def _new_entry(view: View, request_path: str) -> tuple[str, FileStatus]:
-    path, directory = _entry(view, request_path)
+def _resolve_new_entry(view: View, request_path: str) -> tuple[str, FileStatus]:
+    path, directory = _resolve_entry(view, request_path)
     paths.split(path)  # checks the limits
     return path, directory
 
 
-def _require_permitted(context: Context, message: m.Mutation, new: NewAttributes, made: rules.Attributes) -> None:
-    """Leave the attributes that the masters may refuse or alter to them (dfs.master.state.access.key_attributes)."""
-    if new.xattrs:
+def _require_permitted(
+    context: Context, message: m.Mutation, requested: NewAttributes, resulting: rules.Attributes
+) -> None:
+    """Raise `Undecided` if the masters may refuse or alter the attributes.
+
+    Their rules for an access key are in dfs.master.state.access.key_attributes.
+    """
+    if requested.xattrs:
         rules.check_new(message)
     is_key, owner = context.credentials
-    if is_key and any(name not in (acl.ACCESS, acl.DEFAULT) for name, _ in new.xattrs):
-        raise Undecided
-    if is_key and not stat.S_ISDIR(made.mode) and rules.is_privileged(made.mode, made.xattrs):
-        raise Undecided
-    if owner is not None and (new.uid not in (None, owner[0]) or new.gid not in (None, owner[1])):
-        raise Undecided
+    if is_key:
+        if any(name not in (acl.ACCESS, acl.DEFAULT) for name, _ in requested.xattrs):
+            raise Undecided
+        if not stat.S_ISDIR(resulting.mode) and rules.is_privileged(resulting.mode, resulting.xattrs):
+            raise Undecided
+    if owner is not None:
+        uid, gid = owner
+        if requested.uid not in (None, uid) or requested.gid not in (None, gid):
+            raise Undecided
 
 
-def _in_place(context: Context, change: m.DeferredChange, status: FileStatus) -> Plan:
+def _plan_in_place(context: Context, change: m.DeferredChange, status: FileStatus) -> Plan:
+    """Return the plan of a change that gives one entry a new status, and leaves its directory as it is."""
+    update = (status.path, status)
     entry = context.view.entry(status.path, status.inode)
-    return Plan(change, m.StatReply(as_replied(status)), ((status.path, status),), (entry,))
+    return Plan(change, m.StatReply(as_replied(status)), updates=(update,), entries=(entry,))
 
 
-def _removal(context: Context, action: m.Action, directory: FileStatus, old: FileStatus, reply: m.Message) -> Plan:
-    change = m.DeferredChange(action, (old.path,), (_expected(old, directory.inode),), context.time_us)
-    updates = (old.path, None), _touched(context, directory)
-    return Plan(change, reply, updates, (context.view.entry(old.path, old.inode),))
+def _plan_removal(
+    context: Context, action: m.Action, old: FileStatus, *, directory: FileStatus, reply: m.Message
+) -> Plan:
+    change = m.DeferredChange(
+        action=action, paths=(old.path,), expected=(_expected(old, directory.inode),), time_us=context.time_us
+    )
+    updates = ((old.path, None), _touched(context, directory))
+    return Plan(change, reply, updates, entries=(context.view.entry(old.path, old.inode),))
 
 
-def _attributes(status: FileStatus) -> rules.Attributes:
-    return rules.Attributes(status.mode, status.uid, status.gid, status.replication, status.link, status.xattrs)
+def _attributes_of(status: FileStatus) -> rules.Attributes:
+    return rules.Attributes(
+        mode=status.mode,
+        uid=status.uid,
+        gid=status.gid,
+        replication=status.replication,
+        link=status.link,
+        xattrs=status.xattrs,
+    )
 
 
 def _expected(status: FileStatus | None, directory: int = 0) -> m.Expected:
+    """Describe an entry as the mount saw it. After a revocation, a change applies only if it is still the same."""
     if status is None:
         return m.Expected(directory=directory)
-    return m.Expected(status.inode, status.version, status.mode, status.uid, status.gid, directory)
+    return m.Expected(
+        inode=status.inode,
+        version=status.version,
+        mode=status.mode,
+        uid=status.uid,
+        gid=status.gid,
+        directory=directory,
+    )
 
 
-def _mtime_ns(context: Context, new: NewAttributes) -> int:
-    if new.mtime_us is None or new.mtime_us == TIME_NOW:
+def _mtime_ns(context: Context, requested: NewAttributes) -> int:
+    """Return the requested modification time, or else the time of the change."""
+    if requested.mtime_us is None or requested.mtime_us == TIME_NOW:
         return context.time_us * 1000
-    return new.mtime_us * 1000 + new.mtime_rest_ns
+    return requested.mtime_us * 1000 + requested.mtime_rest_ns
 
 
-def _changed(context: Context, old: FileStatus, made: rules.Attributes, mtime_ns: int) -> FileStatus:
+def _with_attributes(context: Context, old: FileStatus, attributes: rules.Attributes, mtime_ns: int) -> FileStatus:
+    """Return a status with new attributes and times."""
     mtime_us, rest_ns = divmod(mtime_ns, 1000)
     return replace(
         old,
-        mode=made.mode,
-        uid=made.uid,
-        gid=made.gid,
-        xattrs=made.xattrs,
+        mode=attributes.mode,
+        uid=attributes.uid,
+        gid=attributes.gid,
+        xattrs=attributes.xattrs,
         mtime_ms=mtime_us // 1000,
         mtime_us=mtime_us,
         mtime_rest_ns=rest_ns,
@@ -235,7 +340,7 @@ def _changed(context: Context, old: FileStatus, made: rules.Attributes, mtime_ns
     )
 
 
-def _touched(context: Context, directory: FileStatus) -> tuple[str, FileStatus]:
+def _touched(context: Context, directory: FileStatus) -> Update:
     """Return the update of a directory whose entries change."""
     time_us = context.time_us
     status = replace(directory, mtime_ms=time_us // 1000, mtime_us=time_us, mtime_rest_ns=0, ctime_us=time_us)

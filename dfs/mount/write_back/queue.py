@@ -1,7 +1,10 @@
-"""The changes that the masters have not confirmed.
+"""The deferred changes: those that the mount has reported as successful, and that the masters have not confirmed.
 
-They are in the handover state. A change has an index, and exists once the recorded end of the queue has passed it. The
-call journal's record of its reply takes effect at the same instant, so a resent request is never applied twice.
+They are also in the handover state, so they survive the death of the daemon. The kernel then resends the unanswered
+requests to the next daemon, which must not queue their changes a second time.
+
+Each change therefore has an index, and exists only once the recorded end of the queue has passed that index. The call
+journal's record of its reply counts from the same instant. A resent request thus finds either both, or neither.
 """
 
 from collections import deque
@@ -12,42 +15,54 @@ import msgspec
 
 from dfs.mount.handover.formats import QUEUE_END, QUEUED
 from dfs.mount.handover.state import HandoverState
+from dfs.mount.write_back.view import FeedEntry
 from dfs.net import messages as m
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 class Queued(msgspec.Struct, array_like=True, gc=False):
-    """A deferred change, its data, the `entries` of its plan, who made it, and the slot and size of its record."""
+    """A deferred change. This is also the format of its handover record."""
 
     change: m.DeferredChange
-    data: bytes
-    entries: tuple[tuple[int, str, int], ...]
-    sessions: tuple[int, ...]
-    slot: int = 0
-    size: int = 0
+    data: bytes  # that it writes
+    entries: tuple[FeedEntry, ...]  # that it changes
+    sessions: tuple[int, ...]  # of the processes that have made it
+    slot: int = 0  # of its record
+    size: int = 0  # of its record
 
 
 class Queue:
-    """Not thread-safe. It holds the changes with the indexes from `start` to just before `end`."""
+    """Holds the changes with the indexes from `start` to just before `end`. Not thread-safe."""
 
     def __init__(self, handover: HandoverState) -> None:
-        self._records, self._calls = handover.records, handover.calls
+        self._records = handover.records
+        self._calls = handover.calls
         self.changes: deque[Queued] = deque()
         self.size = 0  # bytes of all records
+        self.start = 0
+        self.end = 0
         # By inode: how far the queue must be sent before the masters know all about it and its entries. A removal
         # replaces this dictionary, so a reader can keep the one from before its request.
         self.ends: dict[int, int] = {}
         self._contents: dict[int, bytes] = {}  # by revision
-        marker = next(handover.latest(QUEUE_END), None)
-        self._end_slot = None if marker is None else marker.slot
-        end = 0 if marker is None else marker.extra
-        found = list(handover.latest(QUEUED))
-        self.start = self.end = end - sum(record.key < end for record in found)
-        for record in found:
-            if record.key < end:
-                self._add(msgspec.msgpack.decode(record.body, type=Queued), record.slot, len(record.body))
-            else:
+        self._end_slot: int | None = None  # of the record of `end`
+        self._restore(handover)
+
+    def _restore(self, handover: HandoverState) -> None:
+        """Load the changes that the previous daemon has left."""
+        recorded_end = 0
+        if (marker := next(handover.latest(QUEUE_END), None)) is not None:
+            self._end_slot = marker.slot
+            recorded_end = marker.extra
+        records = list(handover.latest(QUEUED))
+        self.start = recorded_end - sum(record.key < recorded_end for record in records)
+        self.end = self.start  # `_add` advances it
+        for record in records:
+            if record.key < recorded_end:
+                queued = msgspec.msgpack.decode(record.body, type=Queued)
+                self._add(queued, record.slot, len(record.body))
+            else:  # the daemon died in `append`
                 self._records.drop([record.slot])
 
     def __len__(self) -> int:
@@ -56,20 +71,22 @@ class Queue:
     def append(self, queued: Queued, message: m.Mutation, reply: m.Message) -> None:
         """Add a change, and record that the current operation has received `reply` for `message`."""
         if self._end_slot is None:
-            self._end_slot = self._records.put(QUEUE_END, 0, self.end)
+            self._end_slot = self._records.put(QUEUE_END, key=0, extra=self.end)
         body = _encode(queued)
-        slot = self._records.put(QUEUED, self.end, 0, body)
+        slot = self._records.put(QUEUED, key=self.end, body=body)
         self._calls.record_deferred(message, reply, self.end)
-        self._records.set_extra(self._end_slot, self.end + 1)
+        self._records.set_extra(self._end_slot, self.end + 1)  # both records take effect here
         self._add(queued, slot, len(body))
 
     def _add(self, queued: Queued, slot: int, size: int) -> None:
-        queued.slot, queued.size = slot, size
+        queued.slot = slot
+        queued.size = size
         self.changes.append(queued)
         self.size += size
         self.end += 1
-        for directory, _, inode in queued.entries:
-            self.ends[directory] = self.ends[inode] = self.end
+        for directory, _name, inode in queued.entries:
+            self.ends[directory] = self.end
+            self.ends[inode] = self.end
         if queued.change.action is m.Action.REPLACE_CONTENT:
             self._contents[queued.change.number] = queued.data
 
@@ -79,9 +96,11 @@ class Queue:
 
     def batch(self, size_max: int) -> list[Queued]:
         """Return as many of the oldest changes as fit in one request and in `size_max` bytes, and at least one."""
-        batch, size = list[Queued](), 0
+        batch: list[Queued] = []
+        size = 0
         for queued in islice(self.changes, m.WRITE_BACK_CHANGES_MAX):
-            if (size := size + queued.size) > size_max and batch:
+            size += queued.size
+            if batch and size > size_max:
                 break
             batch.append(queued)
         return batch

@@ -1,7 +1,16 @@
-"""Acquires directory delegations, sends the queue in batches, and returns the delegations when recalled or idle.
+"""Acquires directory delegations, sends the deferred changes in batches, and returns the delegations.
 
-A delegate has two threads: one sends, and one waits for recalls. Neither needs a lock that a FUSE request can hold
-while it waits for the masters. A successor sends the queue of its predecessor, and then returns its delegations.
+A *delegation* reserves a subtree for this mount, which answers changes there locally and puts them in a *queue*. The
+mount holds all of its delegations under one random ID, that of the *delegate*. A delegate lives as follows:
+
+1. The first `AcquireDirectory` registers it. Later ones add subtrees.
+2. One thread sends the queue with `WriteBack`. The reply says which changes were applied, and which were *rejected*.
+3. Another thread polls with `FollowRecalls`. The masters *recall* the delegations when another client needs them.
+4. After a recall, a second without changes, or a call with an unknown outcome, the delegate is *ending*: it takes no
+   more changes. Once the queue is empty, `ReturnDirectories` ends it. The next delegation gets a new delegate.
+
+Neither thread needs a lock that a FUSE request can hold while it waits for the masters. A daemon that takes over sends
+the queue of its predecessor, and then returns its delegations.
 """
 
 import math
@@ -24,6 +33,7 @@ from dfs.mount.write_back.delegate import Delegate, DelegateNote, lease_s
 from dfs.mount.write_back.pace import QUEUE_SIZE_MIN
 from dfs.mount.write_back.queue import Queue, Queued
 from dfs.mount.write_back.rejections import Rejections
+from dfs.mount.write_back.view import FeedEntry
 from dfs.net import messages as m
 from dfs.rules.ids import new_session_id
 from dfs.runtime.clock import Deadline, boot_s
@@ -34,9 +44,11 @@ WRITE_BACK_AFTER_S: Final = 0.05  # the age of the oldest change at which a batc
 RETURN_AFTER_S: Final = 1.0  # without a change, the delegations are returned
 RETRY_S: Final = 1.0  # after a failure, unless a program is waiting
 BUSY_PAUSE_S: Final = 0.1  # after the masters have put off a part of a batch
-POLLS_PER_LEASE: Final = 5
+POLLS_PER_LEASE: Final = 5  # for recalls
+_AT_ONCE: Final = 0.0  # a due time that has always passed
+_DEPENDENT: Final = ""  # in place of an error code: the change was rejected because of an earlier one
 _REASONS: Final = {  # of a rejection, by its error code
-    "": "it may depend on an earlier change that was rejected",
+    _DEPENDENT: "it may depend on an earlier change that was rejected",
     errors.Conflict.code: "another client has changed the same entry",
 }
 
@@ -52,36 +64,45 @@ class Sender:
         handover: HandoverState,
         rejections: Rejections,
         chunk_size: int,
-        invalidate: Callable[[Sequence[tuple[int, str, int]]], None],
+        invalidate: Callable[[Sequence[FeedEntry]], None],
     ) -> None:
         """`invalidate` drops the cached entries whose changes may have had another result than was computed."""
-        self._core, self._handover, self._invalidate = core, handover, invalidate
+        self._core = core
+        self._handover = handover
+        self._invalidate = invalidate
         self.batches = Batches(core, chunk_size)
         self.lock = threading.RLock()
         self.changed = Condition(self.lock)
-        self.queue, self.rejections = Queue(handover), rejections
+        self.queue = Queue(handover)
+        self.rejections = rejections
         self.delegate: Delegate | None = None
         self.failure: errors.DfsError | None = None  # of the last attempt
-        self._attempts = self._failed_attempt = 0
-        self._due_s = 0.0  # when the next request is sent
+        self._attempt_count = 0  # of the requests that the sending thread has begun
+        self._failed_attempt = 0  # the number of the attempt that caused `failure`
+        self._due_s = _AT_ONCE  # when the next request is sent
         self._is_stopped = False
         for record in handover.latest(DELEGATE):
-            self.delegate = Delegate(msgspec.msgpack.decode(record.body, type=DelegateNote), record.slot)
-            self.delegate.is_ending, self.delegate.pace.queue_size_max = True, QUEUE_SIZE_MIN  # the link may be slow
+            note = msgspec.msgpack.decode(record.body, type=DelegateNote)
+            self.delegate = Delegate(note, record.slot)
+            self.delegate.is_ending = True
+            self.delegate.pace.queue_size_max = QUEUE_SIZE_MIN  # the link may be slow
 
     def reject_queue_before(self, time_ns: int) -> None:
         """Have the masters reject the whole queue if it began before a time. Call this before `resume`.
 
-        They move the data of a delegate that they have forgotten to the trash.
+        To that end it returns the delegations first. The masters then forget the delegate, and move the data of its
+        changes to the trash.
         """
-        if self.delegate is not None and self.queue and self.queue.changes[0].change.time_us * 1000 < time_ns:
-            self._return(self.delegate)
+        if self.delegate is None or not self.queue:
+            return
+        oldest = self.queue.changes[0].change
+        if oldest.time_us * 1000 < time_ns:
+            self._return_delegations(self.delegate)
 
     def resume(self) -> None:
         """Finish the work of the previous daemon, if any."""
         if (delegate := self.delegate) is not None:
-            _start(self._run, delegate)
-            _start(self._follow_recalls, delegate)
+            self._start_threads(delegate)
 
     def close(self, deadline: Deadline) -> None:
         """Send all changes and return the delegations. Retry until the deadline, unless only the return fails."""
@@ -103,32 +124,37 @@ class Sender:
     def acquire(self, inode: int, deadline: Deadline) -> None:
         """Acquire the delegation of a directory. One thread at a time may call this, while the queue is empty."""
         with self.lock:
-            if is_new := self.delegate is None:
-                note = DelegateNote(bytes(new_session_id()), self.queue.end)
-                self.delegate = Delegate(note, self._handover.replace(None, DELEGATE, 0, note))
-            delegate, asked_s = self.delegate, boot_s()
-        assert delegate is not None, "assigned above"
-        request = m.AcquireDirectory(NO_CALL, paths.at_inode(inode), delegate.note.id, is_new, has_working_set=True)
+            delegate = self.delegate
+            is_new = delegate is None
+            if delegate is None:
+                note = DelegateNote(id=bytes(new_session_id()), start=self.queue.end)
+                slot = self._handover.replace(None, DELEGATE, key=0, value=note)
+                delegate = Delegate(note, slot)
+                self.delegate = delegate
+            asked_s = boot_s()
+        request = m.AcquireDirectory(
+            NO_CALL, path=paths.at_inode(inode), delegate=delegate.note.id, is_new=is_new, has_working_set=True
+        )
         try:
             with self._handover.calls.unrecorded():
                 grant = self._core.calls.call(lambda call: replace(request, call=call), m.DirectoryGrant, deadline)
             with self.lock:
                 if self.delegate is delegate:
                     delegate.take_grant(inode, grant, asked_s)
-                    delegate.slot = self._handover.replace(delegate.slot, DELEGATE, 0, delegate.note)
+                    delegate.slot = self._handover.replace(delegate.slot, DELEGATE, key=0, value=delegate.note)
         except errors.DfsError as error:
             if error.may_have_happened or isinstance(error, errors.Fenced):
                 self.end()
-            elif is_new:
+            elif is_new:  # the masters do not know the ID, so there is nothing to return
                 self._forget(delegate)
             raise
         finally:
             if is_new and self.delegate is delegate:
-                _start(self._run, delegate)
-                _start(self._follow_recalls, delegate)
+                self._start_threads(delegate)
 
     def add(self, queued: Queued, message: m.Mutation, reply: m.Message) -> None:
-        """Queue a change. The caller holds the lock."""
+        """Queue a change. It is sent after `WRITE_BACK_AFTER_S`, or as soon as a batch is full."""
+        assert self.lock.locked()
         self.queue.append(queued, message, reply)
         if len(self.queue) == 1:
             self._due_s = boot_s() + WRITE_BACK_AFTER_S
@@ -136,10 +162,16 @@ class Sender:
         elif len(self.queue) == m.WRITE_BACK_CHANGES_MAX:
             self._hurry()
 
+    def unsent_paths(self) -> list[str]:
+        """Return the paths of the queued changes, each once. For a rename, that is the target."""
+        with self.lock:
+            return list(dict.fromkeys(queued.change.paths[-1] for queued in self.queue.changes))
+
     def flush(self, deadline: Deadline, end: int | None = None) -> None:
         """Wait until the changes before the index `end`, or all current ones, are applied or rejected."""
         with self.lock:
-            end = self.queue.end if end is None else end
+            if end is None:
+                end = self.queue.end
             self._await(lambda: self.queue.start >= end, deadline)
 
     def end(self) -> None:
@@ -157,27 +189,35 @@ class Sender:
                 self._await(lambda: self.delegate is not delegate, deadline)
 
     def _await(self, is_done: Callable[[], bool], deadline: Deadline) -> None:
-        attempts = self._attempts
+        """Hurry the sending thread until `is_done`. Raise the error of an attempt that begins after this call."""
+        assert self.lock.locked()
+        earlier_attempts = self._attempt_count
         while not is_done():
-            if self.failure is not None and self._failed_attempt > attempts:
+            if self.failure is not None and self._failed_attempt > earlier_attempts:
                 raise _for_waiter(self.failure)
-            if self._due_s:
+            if self._due_s != _AT_ONCE:
                 self._hurry()
             self.changed.wait(deadline.check("writing back earlier changes"))
 
     def _hurry(self) -> None:
-        self._due_s = 0.0
+        assert self.lock.locked()
+        self._due_s = _AT_ONCE
         self.changed.notify_all()
 
     # --- the threads ----------------------------------------------------------------------------------------
 
+    def _start_threads(self, delegate: Delegate) -> None:
+        for work in self._run, self._follow_recalls:
+            threading.Thread(target=work, args=(delegate,), name="dfs-mount-write-back", daemon=True).start()
+
     def _run(self, delegate: Delegate) -> None:
+        """Send batches, and finally return the delegations."""
         while (batch := self._next_batch(delegate)) is not None:
             try:
                 if batch:
                     self._send(delegate, batch)
                 else:
-                    self._return(delegate)
+                    self._return_delegations(delegate)
                     self._forget(delegate)
             except errors.DfsError as error:
                 self._fail(error)
@@ -189,20 +229,28 @@ class Sender:
         """Wait for work. Return an empty batch if the delegations must be returned, and None after that."""
         with self.lock:
             while self.delegate is delegate and not self._is_stopped:
-                due_s = self._due_s if self.queue or delegate.is_ending else delegate.used_s + RETURN_AFTER_S
-                if (wait_s := due_s - boot_s()) <= 0:
-                    delegate.is_ending |= not self.queue
-                    self._attempts += 1
-                    self._due_s = 0.0 if delegate.is_ending else boot_s() + WRITE_BACK_AFTER_S
-                    return self.queue.batch(delegate.pace.batch_size_max)
-                self.changed.wait(wait_s)
+                is_idle = not self.queue and not delegate.is_ending
+                due_s = delegate.used_s + RETURN_AFTER_S if is_idle else self._due_s
+                wait_s = due_s - boot_s()
+                if wait_s > 0:
+                    self.changed.wait(wait_s)
+                    continue
+                if is_idle:
+                    delegate.is_ending = True
+                self._attempt_count += 1
+                self._due_s = _AT_ONCE if delegate.is_ending else boot_s() + WRITE_BACK_AFTER_S
+                return self.queue.batch(delegate.pace.batch_size_max)
             return None
 
     def _send(self, delegate: Delegate, batch: list[Queued]) -> None:
-        start, began_s = self.queue.start - delegate.note.start, boot_s()
+        """Send a batch, and remove the changes that the masters have applied or rejected from the queue."""
+        start = self.queue.start - delegate.note.start  # the masters count from the delegate's first change
+        began_s = boot_s()
         sent_count, reply = self.batches.send(delegate, start, batch)
-        delegate.pace.record(sum(queued.size for queued in batch[:sent_count]), boot_s() - began_s)
-        done, rejected = batch[: reply.count - start], list[Queued]()
+        sent_size = sum(queued.size for queued in batch[:sent_count])
+        delegate.pace.record(sent_size, duration_s=boot_s() - began_s)
+        done = batch[: reply.count - start]
+        rejected: list[Queued] = []
         for position, queued in enumerate(done, start):
             if (code := _rejection_code(reply, position)) is not None:
                 _log_rejection(queued.change, code)
@@ -214,40 +262,50 @@ class Sender:
             if rejected:
                 self.rejections.add(rejected)
             self.queue.remove(len(done))
-            delegate.allow(reply.allowance, self.queue.changes)
+            delegate.allow(reply.allowance, unsent=self.queue.changes)
             self.failure = None
             has_batch = len(self.queue) >= m.WRITE_BACK_CHANGES_MAX or self.queue.size >= delegate.pace.batch_size_max
             if has_batch or delegate.is_ending:
-                self._due_s = 0.0
+                self._due_s = _AT_ONCE
             self.changed.notify_all()
             if len(done) < sent_count:
                 self.changed.wait_for(lambda: self._is_stopped, BUSY_PAUSE_S)
 
-    def _return(self, delegate: Delegate) -> None:
+    def _return_delegations(self, delegate: Delegate) -> None:
         self._core.change(lambda call: m.ReturnDirectories(call, delegate.note.id), m.Done)
 
     def _fail(self, error: errors.DfsError) -> None:
+        """Record a failed attempt for the threads that wait, and schedule the next one."""
         with self.lock:
-            if self.queue and (self.failure is None or self.failure.code != error.code):
-                path = self.queue.changes[0].change.paths[0]
-                log.warning("mount_commit_failed", path=path, code=error.code, reason=error.message)
-            self.failure, self._failed_attempt, self._due_s = error, self._attempts, boot_s() + RETRY_S
+            is_new_error = self.failure is None or self.failure.code != error.code
+            if self.queue and is_new_error:
+                oldest = self.queue.changes[0].change
+                log.warning("mount_commit_failed", path=oldest.paths[0], code=error.code, reason=error.message)
+            self.failure = error
+            self._failed_attempt = self._attempt_count
+            self._due_s = boot_s() + RETRY_S
             self.changed.notify_all()
 
     def _forget(self, delegate: Delegate) -> None:
         with self.lock:
             self._handover.records.drop([delegate.slot])
-            self.delegate, self.failure, delegate.is_ending = None, None, True
+            self.delegate = None
+            self.failure = None
+            delegate.is_ending = True
             self.changed.notify_all()
 
     def _follow_recalls(self, delegate: Delegate) -> None:
-        """Poll until the delegations are returned. The leader narrows those of a mount that falls silent."""
+        """Renew the lease with each poll that finds no recall. After a recall or an error, end the delegate.
+
+        Polling continues until the delegations are returned, because the leader narrows those of a silent mount.
+        """
         poll_s = lease_s() / POLLS_PER_LEASE
-        request = m.FollowRecalls(delegate.note.id, math.ceil(poll_s * 1000))
+        request = m.FollowRecalls(delegate.note.id, wait_ms=math.ceil(poll_s * 1000))
         while self.delegate is delegate and not self._is_stopped:
             asked_s = boot_s()
             try:
-                is_valid = not self._core.ask(request, m.FollowRecallsReply).are_directories_recalled
+                reply = self._core.ask(request, m.FollowRecallsReply)
+                is_valid = not reply.are_directories_recalled
             except errors.DfsError:
                 is_valid = False
             with self.lock:
@@ -256,17 +314,17 @@ class Sender:
                     continue
                 if self.delegate is delegate:
                     self.end()
-                self.changed.wait_for(lambda: self.delegate is not delegate, asked_s + poll_s - boot_s())
-
-
-def _start(work: Callable[[Delegate], None], delegate: Delegate) -> None:
-    threading.Thread(target=work, args=(delegate,), name="dfs-mount-write-back", daemon=True).start()
+                pause_s = asked_s + poll_s - boot_s()
+                self.changed.wait_for(lambda: self.delegate is not delegate, pause_s)
 
 
 def _rejection_code(reply: m.WriteBackReply, position: int) -> str | None:
-    """Return the error code of a change, "" if it was rejected because of an earlier one, or None if it was applied."""
-    if reply.rejected_from is not None and position >= reply.rejected_from:
-        return reply.reason if position == reply.rejected_from else ""
+    """Return the error code of a rejected change, which may be `_DEPENDENT`, or None if it was applied."""
+    if reply.rejected_from is not None:
+        if position == reply.rejected_from:
+            return reply.reason
+        if position > reply.rejected_from:
+            return _DEPENDENT
     return next((code for index, code in reply.rejected if index == position), None)
 
 

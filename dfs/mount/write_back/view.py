@@ -1,11 +1,15 @@
 """What a mount knows of its delegated subtrees, including the changes that it has not sent. No I/O.
 
-No other client can change these entries, so they stay valid for as long as the delegation. They are loaded on demand.
+While a mount holds the *delegation* of a subtree, no other client can change it, so its entries stay valid. They are
+loaded on demand: a query that needs an unknown entry raises `Unloaded`, and the caller fetches the entry and repeats
+the query. A query that the view cannot answer at all raises `Undecided`.
+
 What the masters report never replaces what is known, because it may lack an unsent change. For the same reason, entries
 are forgotten only while no change is unsent.
 
-To create an entry, the view must know that its name is free. For a large directory, a `NameFilter` tells that without
-the memory for all of its entries.
+To create an entry, the view must know that its name is free. It keeps the first page of each directory's listing. In a
+larger directory it asks for single names at first, and reads another page after every `MISSES_PER_PAGE` free ones. The
+names of those pages go into a `NameFilter`, which identifies most free names without the memory for all entries.
 """
 
 import heapq
@@ -19,7 +23,12 @@ from dfs.mount.write_back.name_filter import NameFilter
 from dfs.net import messages as m
 from dfs.net.parts import SYSTEM_XATTRS, FileStatus, Kind
 
+VIEW_ENTRIES_MAX: Final = 50_000  # about 30 MiB
 MISSES_PER_PAGE: Final = 8  # lookups of free names that cost as much as listing one more page of their directory
+
+type FeedEntry = tuple[
+    int, str, int
+]  # a changed entry as in the change feed: its directory's inode, its name and inode
 
 
 class Undecided(Exception):
@@ -34,7 +43,7 @@ class Unloaded(Exception):
 
 
 def split_request_path(path: str) -> tuple[int, str]:
-    """Return the inode at which a request path starts, or 0, and the names that follow it."""
+    """Return the inode at which a request path starts, or 0 for a full path, and the names that follow it."""
     if not path.startswith(paths.INODE_MARK):
         return 0, path
     number, _, rest = path[len(paths.INODE_MARK) :].partition("/")
@@ -45,23 +54,26 @@ def as_replied(status: FileStatus) -> FileStatus:
     """Return a status with only the extended attributes that the masters send unasked."""
     if not status.xattrs:
         return status
-    return replace(status, xattrs=tuple(xattr for xattr in status.xattrs if xattr[0].startswith(SYSTEM_XATTRS)))
+    xattrs = tuple((name, value) for name, value in status.xattrs if name.startswith(SYSTEM_XATTRS))
+    return replace(status, xattrs=xattrs)
 
 
 class _Directory:
-    """`names` includes all entries that are known, and with `is_complete` all that exist. `absent` has paths.
+    """What is known about the names in one directory.
 
-    Any other entry is in the view's filter, or follows the name `unread`.
+    An entry that exists is in `names`, or in the view's filter, or in the part of the listing that is still unread.
     """
 
-    __slots__ = ("absent", "inode", "is_complete", "is_listed", "miss_count", "names", "root", "unread")
+    __slots__ = ("absent_paths", "inode", "is_complete", "is_listed", "miss_count", "names", "root", "unread_after")
 
     def __init__(self, inode: int, root: int) -> None:
-        self.inode, self.root = inode, root
-        self.names: set[str] = set()
-        self.absent: set[str] = set()
-        self.is_listed = self.is_complete = False
-        self.unread: str | None = ""  # None once the listing has reached its end
+        self.inode = inode
+        self.root = root  # the inode of the delegated directory that contains it
+        self.names: set[str] = set()  # of all entries that the view knows, and perhaps of some that no longer exist
+        self.absent_paths: set[str] = set()  # those in it that the view has recorded as free
+        self.is_listed = False  # its first page was read, or it was created empty
+        self.is_complete = False  # `names` includes all entries that exist
+        self.unread_after: str | None = ""  # the name after which the listing continues; None at its end
         self.miss_count = 0  # free names that the masters were asked about since the last page
 
     @property
@@ -74,40 +86,50 @@ class View:
     """Not thread-safe. Paths are full cluster paths. The totals in the status of a directory are not maintained."""
 
     def __init__(self) -> None:
-        self.roots: dict[int, str] = {}  # the delegated directories, by inode
+        self.roots: dict[int, str] = {}  # the paths of the delegated directories, by inode
         self.generation = 0  # advances when entries are forgotten; a reply that was requested earlier is stale
         self.clear()
-
-    def __len__(self) -> int:
-        return len(self._statuses)
 
     def __contains__(self, inode: int) -> bool:
         return inode in self._paths
 
+    @property
+    def is_full(self) -> bool:
+        return len(self._statuses) >= VIEW_ENTRIES_MAX
+
     def clear(self) -> None:
+        """Forget everything except the roots."""
         self.generation += 1
-        self._statuses: dict[str, FileStatus | None] = {}  # None: there is no such entry
+        self._statuses: dict[str, FileStatus | None] = {}  # by path; None: there is no such entry
         self._paths = dict(self.roots)  # by inode
-        self._directories = {path: _Directory(inode, inode) for inode, path in self.roots.items()}
+        self._directories = {path: _Directory(inode, root=inode) for inode, path in self.roots.items()}
         self._filter = NameFilter()
 
     def shrink(self, changed: str | None = None) -> None:
         """Forget all entries, but not which names are free in the large directories outside the subtree `changed`."""
-        directories, name_filter = self._directories, self._filter
+        old_directories = self._directories
+        old_filter = self._filter
         self.clear()
-        for path, old in directories.items():
-            if old.is_large and (changed is None or not paths.is_below(path, changed)):
-                self._filter = name_filter
-                name_filter.add(old.inode, old.names)
-                new = self._restore(path, directories)
-                new.is_listed, new.unread = True, old.unread
+        for path, old in old_directories.items():
+            if not old.is_large:
+                continue
+            if changed is not None and paths.is_below(path, changed):
+                continue
+            self._filter = old_filter  # it has the names of this directory's later pages
+            self._filter.add(old.inode, old.names)
+            restored = self._restore(path, old_directories)
+            restored.is_listed = True
+            restored.unread_after = old.unread_after
 
-    def _restore(self, path: str, old: dict[str, _Directory]) -> _Directory:
+    def _restore(self, path: str, old_directories: dict[str, _Directory]) -> _Directory:
         """Add a directory without its entries. Add its ancestors too, so that `forget` notices their changes."""
         if path not in self._directories:
-            above, name = _split(path)
-            self._restore(above, old).names.add(name)
-            self._directories[path], self._paths[old[path].inode] = _Directory(old[path].inode, old[path].root), path
+            parent_path, name = _split(path)
+            parent = self._restore(parent_path, old_directories)
+            parent.names.add(name)
+            old = old_directories[path]
+            self._directories[path] = _Directory(old.inode, old.root)
+            self._paths[old.inode] = path
         return self._directories[path]
 
     def set_roots(self, roots: dict[int, str]) -> None:
@@ -119,9 +141,13 @@ class View:
     def resolve(self, inode: int, name: str = "") -> str:
         """Return the path of an inode, or of an entry in it."""
         path = self._paths.get(inode)
-        if path is None or (name and (path not in self._directories or "/" in name or name == paths.SNAPSHOTS)):
+        if path is None:
             raise Undecided
-        return paths.join(path, name) if name else path
+        if not name:
+            return path
+        if path not in self._directories or "/" in name or name == paths.SNAPSHOTS:
+            raise Undecided
+        return paths.join(path, name)
 
     def get(self, path: str) -> FileStatus | None:
         """Return the status at a resolved path, with all extended attributes, or None if there is no such entry."""
@@ -130,18 +156,22 @@ class View:
             if status is not None and status.link_count != 1:  # other clients can change it through another name
                 raise Undecided
             return status
-        above, name = _split(path)
-        if name and (directory := self._directories.get(above)) is not None:
-            if not directory.is_listed:
-                raise Unloaded(_page(above))
-            if directory.unread is not None and directory.miss_count >= MISSES_PER_PAGE:
-                raise Unloaded(_page(above, directory.unread))
-            is_covered = directory.unread is None and name not in directory.names
-            if is_covered and (directory.is_complete or not self._filter.may_have(directory.inode, name)):
-                return None
+        parent_path, name = _split(path)
+        parent = self._directories.get(parent_path)
+        if name and parent is not None:
+            if not parent.is_listed:
+                raise Unloaded(_page_request(parent_path))
+            if parent.unread_after is not None:
+                if parent.miss_count >= MISSES_PER_PAGE:
+                    raise Unloaded(_page_request(parent_path, parent.unread_after))
+            elif name not in parent.names:  # the whole listing was read, so only the filter can still have the name
+                is_free = parent.is_complete or not self._filter.may_have(parent.inode, name)
+                if is_free:
+                    return None
         raise Unloaded(m.Stat(path, is_itself=True, with_xattrs=True))
 
     def existing(self, path: str) -> FileStatus:
+        """Like `get`, but leave the error for a missing entry to the masters."""
         if (status := self.get(path)) is None:
             raise Undecided
         return status
@@ -151,103 +181,145 @@ class View:
         if (directory := self._directories.get(path)) is None:
             raise Undecided
         if not directory.is_listed:
-            raise Unloaded(_page(path))
+            raise Unloaded(_page_request(path))
         return directory
 
     def names(self, path: str) -> set[str]:
-        """Return names that include all entries of a directory."""
-        if not (directory := self.require_listed(path)).is_complete:
+        """Return the names of all entries of a directory, and perhaps some that no longer exist."""
+        directory = self.require_listed(path)
+        if not directory.is_complete:
             raise Undecided
         return directory.names
 
     def page(self, path: str, after: str, limit: int) -> m.ListDirectoryReply:
-        names = heapq.nsmallest(limit + 1, (name for name in self.names(path) if name > after))
-        entries = [replace(as_replied(self.existing(paths.join(path, name))), path=name) for name in names]
-        return m.ListDirectoryReply(tuple(entries[:limit]), len(entries) > limit)
+        """Return the first `limit` entries of a directory that follow the name `after`."""
+        later_names = (name for name in self.names(path) if name > after)
+        entries = []
+        for name in heapq.nsmallest(limit + 1, later_names):
+            status = self.existing(paths.join(path, name))
+            entries.append(replace(as_replied(status), path=name))
+        return m.ListDirectoryReply(tuple(entries[:limit]), has_more=len(entries) > limit)
 
-    def entry(self, path: str, inode: int) -> tuple[int, str, int]:
-        """Describe a change at a path as the change feed does."""
-        above, name = _split(path)
-        directory = self._directories.get(above) if name else None
-        return (0, "", inode) if directory is None else (directory.inode, name, inode)
+    def entry(self, path: str, inode: int) -> FeedEntry:
+        """Describe a change at a path as the change feed does. Its directory is 0 if that is outside the view."""
+        parent_path, name = _split(path)
+        parent = self._directories.get(parent_path)
+        if not name or parent is None:
+            return 0, "", inode
+        return parent.inode, name, inode
 
     def root_of(self, directory: str) -> int:
         return self._directories[directory].root
 
     # --- changing -------------------------------------------------------------------------------------------
 
-    def load(self, request: m.Stat | m.ListDirectory, found: m.Message | None) -> None:
+    def load(self, request: m.Stat | m.ListDirectory, reply: m.Message | None) -> None:
         """Take in the reply to the request of `Unloaded`; None if the path does not exist."""
         if isinstance(request, m.Stat):
-            if request.path not in self._statuses:
-                self.put(request.path, found.status if isinstance(found, m.StatReply) else None)
-                if found is None and (parent := self._directories.get(_split(request.path)[0])) is not None:
-                    parent.miss_count += 1
+            self._load_status(request.path, reply)
+        elif isinstance(reply, m.ListDirectoryReply):
+            self._load_page(request, reply)
+
+    def _load_status(self, path: str, reply: m.Message | None) -> None:
+        if path in self._statuses:
             return
+        self.put(path, reply.status if isinstance(reply, m.StatReply) else None)
+        if reply is None:
+            parent_path, _name = _split(path)
+            if (parent := self._directories.get(parent_path)) is not None:
+                parent.miss_count += 1
+
+    def _load_page(self, request: m.ListDirectory, page: m.ListDirectoryReply) -> None:
+        """Keep the entries of a directory's first page. Of a later page, only add the names to the filter."""
         directory = self._directories.get(request.path)
-        if directory is None or directory.unread != request.after or not isinstance(found, m.ListDirectoryReply):
+        if directory is None or directory.unread_after != request.after:  # removed or read on since the request
             return
-        directory.unread, directory.miss_count = found.entries[-1].path if found.has_more else None, 0
+        directory.unread_after = page.entries[-1].path if page.has_more else None
+        directory.miss_count = 0
         if request.after:
-            self._filter.add(directory.inode, (status.path for status in found.entries))
+            self._filter.add(directory.inode, (status.path for status in page.entries))
             return
-        directory.is_listed, directory.is_complete = True, not found.has_more
-        for status in found.entries:
-            if (path := paths.join(request.path, status.path)) not in self._statuses:
+        directory.is_listed = True
+        directory.is_complete = not page.has_more
+        for status in page.entries:
+            path = paths.join(request.path, status.path)  # a listing has only the names
+            if path not in self._statuses:
                 self.put(path, replace(status, path=path))
 
     def put(self, path: str, status: FileStatus | None, *, is_new: bool = False) -> None:
         """Record an entry, or that there is none. A directory that `is_new` is empty."""
-        old, self._statuses[path] = self._statuses.get(path), status
+        old = self._statuses.get(path)
+        self._statuses[path] = status
         if old is not None:
             if status is not None and status.inode == old.inode:
                 return
             self._paths.pop(old.inode, None)
-            if (removed := self._directories.pop(path, None)) is not None:  # another directory may get its path
-                self.generation += 1
-                for inner in removed.absent:
-                    self._statuses.pop(inner, None)
-        above, name = _split(path)
-        if not name or (parent := self._directories.get(above)) is None:
+            if path in self._directories:
+                self._remove_directory(path)
+        parent_path, name = _split(path)
+        parent = self._directories.get(parent_path)
+        if not name or parent is None:
             return
         if status is None:
             parent.names.discard(name)
-            parent.absent.add(path)
+            parent.absent_paths.add(path)
             return
         parent.names.add(name)
         self._paths[status.inode] = path
         if status.kind is Kind.DIRECTORY and path not in self._directories:
-            directory = self._directories[path] = _Directory(status.inode, parent.root)
+            directory = _Directory(status.inode, parent.root)
+            self._directories[path] = directory
             if is_new:
-                directory.is_listed, directory.is_complete, directory.unread = True, True, None
+                directory.is_listed = True
+                directory.is_complete = True
+                directory.unread_after = None
+
+    def _remove_directory(self, path: str) -> None:
+        """Forget which names were free in a directory, because another directory may get its path."""
+        removed = self._directories.pop(path)
+        self.generation += 1
+        for absent_path in removed.absent_paths:
+            self._statuses.pop(absent_path, None)
 
     def forget(self, request_paths: Iterable[str]) -> None:
         """Forget what a mutation with these paths may have changed on the masters."""
         for inode, name in map(split_request_path, request_paths):
             self.generation += 1
-            if inode and inode not in self._paths:
-                continue
-            path = self._paths.get(inode, "")
-            if not inode or (name and (path not in self._directories or "/" in name)):
+            if not inode:  # a full path can lead anywhere
                 self.clear()
                 return
-            if name and (entry := paths.join(path, name)) in self._directories:
-                self.shrink(entry)
+            path = self._paths.get(inode)
+            if path is None:
                 continue
-            self._forget(path)
-            if name and name != paths.SNAPSHOTS:
-                self._forget(paths.join(path, name))
-                self._directories[path].names.add(name)
+            if not name:
+                self._forget_status(path)
+            elif path in self._directories and "/" not in name:
+                self._forget_entry(path, name)
+            else:  # the view cannot tell where the path leads
+                self.clear()
+                return
 
-    def _forget(self, path: str) -> None:
-        if (old := self._statuses.pop(path, None)) is not None and old.kind is Kind.FILE:
+    def _forget_entry(self, directory: str, name: str) -> None:
+        path = paths.join(directory, name)
+        if path in self._directories:  # all paths below it may have changed
+            self.shrink(changed=path)
+            return
+        self._forget_status(directory)
+        if name != paths.SNAPSHOTS:
+            self._forget_status(path)
+            self._directories[directory].names.add(name)  # it may exist now
+
+    def _forget_status(self, path: str) -> None:
+        old = self._statuses.pop(path, None)
+        if old is not None and old.kind is Kind.FILE:
             self._paths.pop(old.inode, None)
 
 
 def _split(path: str) -> tuple[str, str]:
-    above, _, name = path.rpartition("/")
-    return above or paths.ROOT, name
+    """Return the parent of a path and its last name, which is empty for the root."""
+    parent_path, _, name = path.rpartition("/")
+    return parent_path or paths.ROOT, name
 
 
-def _page(path: str, after: str = "") -> m.ListDirectory:
+def _page_request(path: str, after: str = "") -> m.ListDirectory:
     return m.ListDirectory(path, after, m.LIST_LIMIT_MAX, with_xattrs=True)

@@ -145,7 +145,7 @@ def test_many_files_take_one_entry_when_another_client_recalls_them(cluster, her
 
 @pytest.mark.parametrize("old_count", [0, 60], ids=["new", "large"])
 def test_creates_need_no_lookups_in_a_directory_of_any_size(here, other, monkeypatch, old_count):
-    monkeypatch.setattr("dfs.mount.write_back.router.VIEW_ENTRIES_MAX", 100)
+    monkeypatch.setattr("dfs.mount.write_back.view.VIEW_ENTRIES_MAX", 100)
     monkeypatch.setattr(m, "LIST_LIMIT_MAX", 20)
     other.put_many({f"/old{number}": b"" for number in range(old_count)})
     asked, ask = Counter(), here.client.tap.ask

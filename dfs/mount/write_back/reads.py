@@ -1,0 +1,146 @@
+"""Makes the reads of a write-back mount show its own deferred changes, which the masters do not have yet.
+
+The deferred changes wait in a *queue*, and the mount's *view* of its delegated directories already includes them
+(dfs.mount.write_back.router). A read takes the first of these ways that applies:
+
+1. The view answers it. The content of a file that was just written comes from the queue.
+2. It waits until the queued changes of its inode are sent, and then goes to the masters. If their reply names other
+   inodes with queued changes, as a listing can, those are sent too, and the read is repeated.
+
+A read that goes to the masters names the mount's delegate in its field `under`. They would otherwise take it for the
+request of another client, and recall the delegation.
+"""
+
+from contextlib import suppress
+from typing import Final
+
+from msgspec.structs import replace
+
+from dfs import errors, paths
+from dfs.client.rpc.interceptors import Ask
+from dfs.mount.write_back.delegate import Delegate
+from dfs.mount.write_back.sender import Sender
+from dfs.mount.write_back.view import Undecided, as_replied, split_request_path
+from dfs.mount.write_back.view_access import ViewAccess
+from dfs.net import messages as m
+from dfs.net.blocking.channel import expect
+from dfs.net.parts import FileStatus, LocatedExtent
+from dfs.rules.checksum import crc32c
+from dfs.rules.ids import ID_SIZE, ChunkHandle
+from dfs.runtime.clock import Deadline
+
+ADVISORY_WAIT_S: Final = 1.0  # how long a request waits for a queue on which its correctness does not depend
+_HAVE_UNDER: Final = frozenset({m.Stat, m.ListDirectory, m.Locate, m.LocateFiles, m.ListQuotas, m.SummarizeEdits})
+
+
+class Reads:
+    """Thread-safe."""
+
+    def __init__(self, sender: Sender, view_access: ViewAccess, ask: Ask) -> None:
+        self._sender = sender
+        self._view_access = view_access
+        self._ask = ask
+
+    def ask[T: m.Message](self, message: m.Message, reply: type[T], deadline: Deadline, *, is_patient: bool) -> T:
+        """Return the reply to a query, as it will be once the masters have all deferred changes."""
+        local: m.Message | None = None
+        if isinstance(message, m.Stat | m.ListDirectory):
+            local = self._view_access.answer_locally(_read_from_view, message, deadline)
+        elif isinstance(message, m.ListQuotas):
+            local = self._unaffected_quotas(message, deadline)
+        if local is not None:
+            return expect(local, reply)
+        self.flush_for(message, deadline)
+        delegate = self._sender.delegate
+        if delegate is not None and type(message) in _HAVE_UNDER:
+            message = replace(message, under=delegate.note.id)
+        ends = self._sender.queue.ends  # from before the request: its reply may lack a change that is sent meanwhile
+        answer = self._ask(message, reply, deadline, is_patient=is_patient)
+        end = max((ends.get(status.inode, 0) for status in _statuses_in(answer)), default=0)
+        if not end:
+            return answer
+        self._sender.flush(deadline, end)
+        return self._ask(message, reply, deadline, is_patient=is_patient)
+
+    def _unaffected_quotas(self, message: m.ListQuotas, deadline: Deadline) -> m.ListQuotasReply | None:
+        """Return the quotas of an inode without a flush, or None if a queued change may count towards one.
+
+        A flush for each check of one user's full quota would break up the batches of all others.
+        """
+        inode, name = split_request_path(message.path)
+        delegate = self._sender.delegate
+        unsent_paths = self._sender.unsent_paths()
+        is_about_inode = message.is_effective and inode != 0 and not name
+        if delegate is None or not is_about_inode or inode in self._sender.queue.ends:
+            return None
+        quotas = self._ask(replace(message, under=delegate.note.id), m.ListQuotasReply, deadline, is_patient=True)
+        is_affected = any(paths.is_below(path, quota.path) for quota in quotas.entries for path in unsent_paths)
+        return None if is_affected else quotas
+
+    def flush_for(self, message: m.Message, deadline: Deadline) -> None:
+        """Send the changes on which the reply to a request depends."""
+        match message:
+            case m.Stat() | m.ListDirectory() | m.Locate() | m.SummarizeEdits():
+                inode, _name = split_request_path(message.path)
+            case m.LockFile() | m.GetLock():
+                inode = message.lock.inode
+            case m.AcquireDelegation():
+                inode = message.delegation.inode
+            case m.LocateFiles():
+                inode = 0
+            case m.ListQuotas() | m.KeepOpen() if self._sender.failure is None:
+                with suppress(errors.DfsError):
+                    self._sender.flush(deadline.no_later_than(ADVISORY_WAIT_S))
+                return
+            case _:
+                return
+        if inode:
+            self._sender.flush(deadline, end=self._sender.queue.ends.get(inode, 0))
+        else:  # it may concern any file
+            self._sender.flush(deadline)
+
+    def locate_in_queue(self, delegate: Delegate, message: m.Locate) -> m.LocateReply:
+        """Describe a queued file as one inline chunk. Call this through `ViewAccess.answer_locally`."""
+        assert self._sender.lock.locked()
+        inode, name = split_request_path(message.path)
+        status = delegate.view.existing(delegate.view.resolve(inode, name))
+        data = self._sender.queue.content(status.version) if status.size else b""
+        if data is None:
+            raise Undecided
+        extent = LocatedExtent(
+            handle=ChunkHandle(status.version.to_bytes(ID_SIZE, "big")),  # made up, and unique to the revision
+            chunk_offset=0,
+            length=len(data),
+            chunk_length=len(data),
+            chunk_crc=crc32c(data),
+            token=b"",
+            replicas=(),
+            content=data,
+        )
+        return m.LocateReply(
+            status=as_replied(status),
+            first_offset=0,
+            extents=(extent,) if data else (),
+            servers=(),
+            has_more=False,
+            first_extent=0,
+        )
+
+
+def _read_from_view(delegate: Delegate, message: m.Stat | m.ListDirectory) -> m.Message:
+    inode, name = split_request_path(message.path)
+    path = delegate.view.resolve(inode, name)
+    if isinstance(message, m.ListDirectory):
+        return delegate.view.page(path, message.after, message.limit)
+    status = delegate.view.get(path)
+    if status is None:
+        raise errors.NotFound(f"{paths.shown(path)} does not exist", **{errors.RESOLVED_PATH: path})
+    return m.StatReply(status if message.with_xattrs else as_replied(status))
+
+
+def _statuses_in(reply: m.Message) -> tuple[FileStatus, ...]:
+    if isinstance(reply, m.StatReply):
+        return (reply.status,)
+    if isinstance(reply, m.ListDirectoryReply):
+        return reply.entries
+    return ()
