@@ -16,6 +16,10 @@ class Extent(NamedTuple):
     chunk_offset: int
     length: int
 
+    @property
+    def is_hole(self) -> bool:
+        return not self.handle
+
 
 class Layout(msgspec.Struct, frozen=True, array_like=True):
     """One revision of a file and all of its extents, in file order."""
@@ -24,16 +28,20 @@ class Layout(msgspec.Struct, frozen=True, array_like=True):
     extents: tuple[Extent, ...]
 
 
-def layout_of(status: FileStatus, extents: Iterable[LocatedExtent]) -> Layout:
+def layout_of(status: FileStatus, located_extents: Iterable[LocatedExtent]) -> Layout:
     """Return the layout of a revision from its located extents."""
-    found = (Extent(one.handle if any(one.handle) else b"", one.chunk_offset, one.length) for one in extents)
-    return Layout(status, tuple(found))
+    extents = []
+    for located in located_extents:
+        is_hole = not any(located.handle)  # its handle consists of zero bytes
+        handle = b"" if is_hole else located.handle
+        extents.append(Extent(handle, located.chunk_offset, located.length))
+    return Layout(status, tuple(extents))
 
 
 def layout_after(commit: CommitFile, status: FileStatus) -> Layout:
     """Return the extents that a commit has sent, with the status in its reply."""
-    sent = (
-        Extent(b"" if one.chunk == HOLE_NUMBER else commit.chunks[one.chunk].handle, one.offset, one.length)
-        for one in commit.extents
-    )
-    return Layout(status, tuple(sent))
+    extents = []
+    for sent in commit.extents:
+        handle = b"" if sent.chunk == HOLE_NUMBER else commit.chunks[sent.chunk].handle
+        extents.append(Extent(handle, sent.offset, sent.length))
+    return Layout(status, tuple(extents))

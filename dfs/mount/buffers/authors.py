@@ -1,8 +1,11 @@
 """The Unix user to whom a change is attributed in the audit log and the trash.
 
-A direct change has the UID of its FUSE request. A commit has that of the requests that made its changes, whichever
-thread sends it. It has none if several users made them, or if the daemon has inherited them. The kernel names no user
-for the pages of a shared mapping, and on an ID-mapped mount only for a new entry.
+A change that a FUSE request makes directly has the UID of that request. A commit has the UID of the requests that made
+its changes, whichever thread sends it. A commit has no UID if several users made its changes, or if the daemon has
+inherited them from its predecessor.
+
+Some requests have no user. The kernel names none when it writes the pages of a shared mapping. On an ID-mapped mount,
+it names one only when it creates an entry.
 """
 
 from collections.abc import Callable
@@ -28,13 +31,17 @@ class Author:
     def record_change(self, *, is_first: bool) -> None:
         """Record a change by this thread. `is_first`: the file has no other uncommitted changes."""
         uid = current_uid.get()
-        self.uid = uid if is_first or uid == self.uid else None
+        if is_first:
+            self.uid = uid
+        elif uid != self.uid:
+            self.uid = None
 
 
 def run_as_caller[T](handler: Callable[[k.Header, k.Body], T], header: k.Header, body: k.Body) -> T:
     """Run a handler, and attribute its changes to the user of the request."""
     is_from_cache = type(body) is k.Write and body.write_flags & k.WRITE_FROM_CACHE  # its header names root
-    token = current_uid.set(None if is_from_cache or header.uid == k.NO_ID else header.uid)
+    uid = None if is_from_cache or header.uid == k.NO_ID else header.uid
+    token = current_uid.set(uid)
     try:
         return handler(header, body)
     finally:
@@ -46,7 +53,8 @@ class CallerUid(Interceptor):
 
     def wrap_send(self, send: Send) -> Send:
         def send_with_uid(message: m.Message, deadline: Deadline) -> tuple[m.Message, bool]:
-            if isinstance(message, m.Mutation) and (uid := current_uid.get()) is not None:
+            uid = current_uid.get()
+            if uid is not None and isinstance(message, m.Mutation):
                 message = replace(message, call=replace(message.call, uid=uid))
             return send(message, deadline)
 

@@ -1,7 +1,8 @@
 """The uncommitted writes and truncations of one file, as a layer over its base content. No I/O.
 
-An unwritten byte comes from the base content if it lies below `kept`, and is zero otherwise. Zeros result from
-extending the file by a truncation or by a write past its end.
+Written data is held in *runs*, which are buffers of contiguous bytes. An unwritten byte comes from the base content if
+it lies below `kept`, and is zero otherwise. Zeros result from extending the file by a truncation or by a write past its
+end.
 """
 
 import math
@@ -61,22 +62,28 @@ class DirtyRanges:
 
     def attribute_to(self, draft: bytes) -> None:
         """Record the writer of the next change. The changes of several writers have no secret."""
-        self.draft = draft if draft == self.draft or not self.is_dirty else b""
+        if not self.is_dirty:
+            self.draft = draft
+        elif draft != self.draft:
+            self.draft = b""
 
     def write(self, offset: int, data: Buffer) -> None:
         """Write bytes at `offset`, extending the file if necessary."""
         if not data:
             return
-        end, self.is_dirty = offset + len(data), True
+        self.is_dirty = True
+        end = offset + len(data)
         self.size = max(self.size, end)
-        index = bisect_right(self._starts, offset) - 1
-        if index >= 0 and offset <= self._starts[index] + len(self._runs[index]):  # it overlaps or continues a run
-            start, run = self._starts[index], self._runs[index]
-            inner, before = offset - start, len(run)
-            with memoryview(run) as over:  # slice assignment to a bytearray would copy the data first
-                over[inner : inner + len(data)] = data[: before - inner]
-            run += data[before - inner :]
-            self.written += len(run) - before
+        index = bisect_right(self._starts, offset) - 1  # of the last run that starts at or before `offset`
+        if index >= 0 and offset <= self._starts[index] + len(self._runs[index]):  # it overlaps or continues that run
+            run = self._runs[index]
+            old_length = len(run)
+            offset_in_run = offset - self._starts[index]
+            room = old_length - offset_in_run  # this much of the data overwrites the run; the rest extends it
+            with memoryview(run) as view:  # slice assignment to a bytearray would copy the data first
+                view[offset_in_run : offset_in_run + len(data)] = data[:room]
+            run += data[room:]
+            self.written += len(run) - old_length
         else:
             index += 1
             self._starts.insert(index, offset)
@@ -86,13 +93,14 @@ class DirtyRanges:
             self._drop_overwritten(index + 1, end)
 
     def _drop_overwritten(self, first: int, end: int) -> None:
-        """Remove the overwritten bytes below `end` from the runs from index `first` on."""
-        last = first
-        while last < len(self._starts) and self._starts[last] + len(self._runs[last]) <= end:
-            self.written -= len(self._runs[last])
-            last += 1
-        del self._starts[first:last], self._runs[first:last]
-        if first < len(self._starts) and self._starts[first] < end:
+        """Remove the bytes below `end`, which a write has replaced, from the run `first` and those after it."""
+        stop = first
+        while stop < len(self._starts) and self._starts[stop] + len(self._runs[stop]) <= end:
+            self.written -= len(self._runs[stop])
+            stop += 1
+        del self._starts[first:stop]
+        del self._runs[first:stop]
+        if first < len(self._starts) and self._starts[first] < end:  # the write ends inside this run
             covered = end - self._starts[first]
             del self._runs[first][:covered]
             self._starts[first] = end
@@ -105,13 +113,17 @@ class DirtyRanges:
         self.is_dirty = True
         if size < self.size:
             self.min_size = min(self.min_size, size)
-        self.size, self.kept = size, min(self.kept, size)
+        self.size = size
+        self.kept = min(self.kept, size)
         while self._starts and self._starts[-1] >= size:
             self._starts.pop()
-            self.written -= len(self._runs.pop())
-        if self._starts and (surplus := self._starts[-1] + len(self._runs[-1]) - size) > 0:
-            del self._runs[-1][-surplus:]
-            self.written -= surplus
+            dropped = self._runs.pop()
+            self.written -= len(dropped)
+        if self._starts:
+            surplus = self._starts[-1] + len(self._runs[-1]) - size
+            if surplus > 0:
+                del self._runs[-1][-surplus:]
+                self.written -= surplus
 
     def add(self, newer: DirtyRanges) -> None:
         """Merge a layer that was made on top of this one."""
@@ -122,45 +134,54 @@ class DirtyRanges:
         self.truncate(newer.size)
         for start, run in zip(newer._starts, newer._runs, strict=True):
             self.write(start, run)
-        self.is_dirty |= newer.is_dirty
+        if newer.is_dirty:
+            self.is_dirty = True
 
     def forget_truncation(self) -> None:
         """Adapt to a base content to which the truncation has been applied."""
-        self.base_size, self.min_size = self.kept, math.inf
+        self.base_size = self.kept
+        self.min_size = math.inf
 
     def rebase(self, base_size: int) -> None:
         """Adapt to a base content whose size another client has changed."""
         if self.kept == self.base_size:  # no local truncation has shortened it
-            end = self._starts[-1] + len(self._runs[-1]) if self._starts else 0
-            self.size = max(base_size, end if self.size == self.base_size else self.size)
+            if self.size == self.base_size:  # nor has anything extended it, so only the written data must fit
+                needed_size = self._starts[-1] + len(self._runs[-1]) if self._starts else 0
+            else:
+                needed_size = self.size
+            self.size = max(base_size, needed_size)
             self.kept = base_size
         else:
             self.kept = min(self.kept, base_size)
         self.base_size = base_size
 
-    # --- looking ------------------------------------------------------------------------------------------
+    # --- reading ------------------------------------------------------------------------------------------
 
     def copy(self) -> DirtyRanges:
         """Return the same changes, with a copy of their data."""
-        made = DirtyRanges(self.base_size)
-        made.add(self)
-        made.min_size = self.min_size
-        return made
+        duplicate = DirtyRanges(self.base_size)
+        duplicate.add(self)
+        duplicate.min_size = self.min_size
+        return duplicate
 
     def without_base(self) -> DirtyRanges:
         """Return a read-only view in which the bytes that were not written are zeros."""
         view = copy(self)
-        view.base_size = view.kept = 0
+        view.base_size = 0
+        view.kept = 0
         return view
 
     def copy_into(self, view: memoryview, offset: int, wanted: Iterable[Range]) -> list[Range]:
-        """Copy the written bytes of the `wanted` ranges into `view`, a zeroed buffer that starts at file offset
-        `offset`. Return the ranges that must be read from the base content."""
+        """Copy the written bytes of the `wanted` ranges into `view`, a zeroed buffer that starts at byte `offset`.
+
+        Return the ranges that must be read from the base content.
+        """
         from_base: list[Range] = []
         for start, length in wanted:
             for part in self.parts(start, start + length):
                 if part.data is not None:
-                    view[part.offset - offset : part.offset - offset + part.length] = part.data
+                    offset_in_view = part.offset - offset
+                    view[offset_in_view : offset_in_view + part.length] = part.data
                 elif not part.is_zero:
                     from_base.append((part.offset, part.length))
         return from_base
@@ -171,19 +192,22 @@ class DirtyRanges:
 
     def parts(self, start: int, end: int) -> Iterator[Part]:
         """Yield the parts of the range [`start`, `end`) in order, up to the end of the file."""
-        end, index = min(end, self.size), max(0, bisect_right(self._starts, start) - 1)
+        end = min(end, self.size)
+        index = max(0, bisect_right(self._starts, start) - 1)
         while start < end:
+            # Find the first run that ends after `start`.
             while index < len(self._starts) and self._starts[index] + len(self._runs[index]) <= start:
                 index += 1
-            next_start = self._starts[index] if index < len(self._starts) else end
-            if next_start <= start:
-                inner = start - next_start
-                length = min(end - start, len(self._runs[index]) - inner)
-                yield Part(start, length, memoryview(self._runs[index])[inner : inner + length])
+            run_start = self._starts[index] if index < len(self._starts) else end
+            if run_start <= start:
+                run = self._runs[index]
+                offset_in_run = start - run_start
+                length = min(end - start, len(run) - offset_in_run)
+                yield Part(start, length, memoryview(run)[offset_in_run : offset_in_run + length])
             elif start < self.kept:
-                length = min(end, next_start, self.kept) - start
+                length = min(end, run_start, self.kept) - start
                 yield Part(start, length)
             else:
-                length = min(end, next_start) - start
+                length = min(end, run_start) - start
                 yield Part(start, length, is_zero=True)
             start += length

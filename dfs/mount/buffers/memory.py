@@ -1,4 +1,9 @@
-"""The memory that all open files of a mount share: the budget for dirty data, and the buffers for reads."""
+"""The memory that all open files of a mount share: the budget for dirty data, and the buffers for reads.
+
+Dirty data is limited in two stages. At the configured limit, memory is *full*: a writer must commit its file before it
+continues. Up to `OVERDRAFT_SIZE` more bytes are accepted for such immediate commits. Beyond that, memory is
+*exhausted*, and writes are refused.
+"""
 
 import threading
 from collections import OrderedDict
@@ -22,11 +27,11 @@ class Block(NamedTuple):
 
 
 class Memory:
-    """Thread-safe."""
+    """Counts the dirty data of a mount against its limit `size_max`, and holds its read buffers. Thread-safe."""
 
     def __init__(self, size_max: int) -> None:
         self._size_max = size_max
-        self._size = 0
+        self._size = 0  # of all dirty data
         self._failed: dict[object, int] = {}  # by file: the part of `_size` that it held when its commit failed
         self._failed_size = 0  # their sum
         self._lock = threading.Lock()
@@ -41,7 +46,8 @@ class Memory:
     def set_failed(self, file: object, size: int) -> None:
         """Record how much of the dirty data belongs to a file whose commit has failed."""
         with self._lock:
-            self._failed_size += size - self._failed.pop(file, 0)
+            previous_size = self._failed.pop(file, 0)
+            self._failed_size += size - previous_size
             if size:
                 self._failed[file] = size
 
@@ -52,11 +58,15 @@ class Memory:
 
     @property
     def is_full(self) -> bool:
-        """Whether a writer must commit before it continues. Failed commits leave the others a reserve."""
+        """Whether a writer must commit before it continues.
+
+        Even if failed commits hold the whole limit, the other files may buffer a reserve, which the overdraft covers.
+        """
         if self._size < self._size_max:
             return False
         reserve = min(self._size_max, OVERDRAFT_SIZE) // 2
-        return self._size >= min(self._failed_size, self._size_max) + reserve
+        failed_size = min(self._failed_size, self._size_max)
+        return self._size >= failed_size + reserve
 
     @property
     def is_nearly_exhausted(self) -> bool:
@@ -69,6 +79,7 @@ class Memory:
         return self._size >= self._size_max + OVERDRAFT_SIZE
 
     def block(self, owner: object) -> Block | None:
+        """Return the readahead block of an owner, if it has one."""
         return self._blocks.get(owner)
 
     def set_block(self, owner: object, block: Block | None) -> None:

@@ -3,9 +3,12 @@
 Each ordinary append adds an extent. Once a file has many small ones, as a log does, further appends go to its open tail
 (docs/internals/record-append.md), which needs no request to the masters.
 
-After a restore of the masters, an appender fails if its records were lost. The mount replaces its appenders, so an open
-file also remembers the serial number of the tail of its last record, and asks the masters whether that is lost. A
-restore can follow that check, so a new appender passes the number to `OpenTail` as a precondition.
+A restore of the masters from a backup can lose acknowledged records, and the writer must learn of that:
+
+- An appender fails if its own records were lost.
+- The mount replaces its appenders, so an open file also remembers the serial number of the tail that has its last
+  record. Before a new appender is used, the file asks the masters whether that tail is lost.
+- A restore can follow that check, so the new appender passes the number to `OpenTail` as a precondition.
 """
 
 import threading
@@ -24,8 +27,8 @@ from dfs.runtime.log import get_logger
 
 EXTENTS_MIN: Final = 16  # a file with this many small extents is treated as a log
 EXTENT_SIZE_MAX: Final = 64 * 1024  # the limit for the average extent of a log, and for one record
-APPENDERS_MAX: Final = 64
-IDLE_S: Final = 10.0
+APPENDERS_MAX: Final = 64  # beyond this, the least recently used ones are closed
+IDLE_S: Final = 10.0  # an unused appender is closed after this time
 REFUSED_S: Final = 10.0  # no new appender is used for this long after a limit of the masters has refused one
 
 log = get_logger(__name__)
@@ -41,14 +44,14 @@ class LogFile(NamedTuple):
 
 class StoredRecord(NamedTuple):
     offset: int | None  # None if an earlier attempt has stored it
-    tail_serial: int
+    tail_serial: int  # of the tail that has the record; 0 if resuming the appender has sealed it
 
 
 @dataclass(slots=True)
 class _Cached:
     appender: Appender
     used_s: float = 0.0
-    user_count: int = 0
+    user_count: int = 0  # the appends in progress
 
 
 class Appenders:
@@ -58,14 +61,16 @@ class Appenders:
         self._client = client
         self._record_size_max = min(EXTENT_SIZE_MAX, chunk_size // RECORDS_PER_CHUNK_MIN)
         self._lock = threading.Lock()
-        self._kept: OrderedDict[tuple[int, str], _Cached] = OrderedDict()  # by inode and path, in LRU order
+        self._cache: OrderedDict[tuple[int, str], _Cached] = OrderedDict()  # by inode and path, in LRU order
         self._refused_until_s = 0.0
 
     def is_log_append(self, status: FileStatus, size: int) -> bool:
         """Return whether an append of `size` bytes should go to the file's open tail."""
         is_log = status.extent_count >= EXTENTS_MIN and status.size < status.extent_count * EXTENT_SIZE_MAX
         is_fenced = bool(self._client.delegations.fence())  # records bypass the masters, which check the token
-        return is_log and size <= self._record_size_max and not is_fenced and not self._is_refused(status.inode)
+        if not is_log or size > self._record_size_max or is_fenced:
+            return False
+        return not self._is_refused(status.inode)
 
     def note_refusal(self) -> None:
         """Send the appends of files without an appender as ordinary ones for a while."""
@@ -73,7 +78,10 @@ class Appenders:
 
     def _is_refused(self, inode: int) -> bool:
         with self._lock:
-            return time.monotonic() < self._refused_until_s and all(kept != inode for kept, _ in self._kept)
+            if time.monotonic() >= self._refused_until_s:
+                return False
+            has_appender = any(cached_inode == inode for cached_inode, _ in self._cache)
+            return not has_appender
 
     def append(
         self, file: LogFile, data: bytes, before_send: Callable[[bytes, int], None], require_kept: Callable[[], None]
@@ -83,7 +91,7 @@ class Appenders:
         `before_send` is called first, with the appender's identity and the record's sequence number. `require_kept` is
         called before a new appender is used, to detect the losses that `file.seen` does not reveal.
         """
-        if (file.inode, file.path) in self._kept:
+        if (file.inode, file.path) in self._cache:
             try:
                 return self._append(file, data, before_send)
             except (AppenderUnknown, Conflict) as error:  # a restore may have lost the appender's earlier records
@@ -93,39 +101,42 @@ class Appenders:
         return self._append(file, data, before_send)
 
     def _append(self, file: LogFile, data: bytes, before_send: Callable[[bytes, int], None]) -> StoredRecord:
-        key = file.inode, file.path
+        """Append through the cached appender of a file, or a new one. An appender that fails is abandoned."""
+        key = (file.inode, file.path)
         with self._lock:
-            kept = self._kept.get(key)
-            if kept is None:
-                kept = self._kept[key] = _Cached(self._client.appender_to(*file))
-            kept.user_count += 1
-            self._kept.move_to_end(key)
+            cached = self._cache.get(key)
+            if cached is None:
+                cached = _Cached(self._client.appender_to(file.path, file.inode, file.seen))
+                self._cache[key] = cached
+            cached.user_count += 1
+            self._cache.move_to_end(key)
+        appender = cached.appender
         try:
-            before_send(kept.appender.identity, kept.appender.last_sequence + 1)
-            offset = kept.appender.append(data).result()
-            return StoredRecord(offset, kept.appender.tail_serial)
+            before_send(appender.identity, appender.last_sequence + 1)
+            offset = appender.append(data).result()
+            return StoredRecord(offset, appender.tail_serial)
         except BaseException:
             with self._lock:
-                if self._kept.get(key) is kept:
-                    del self._kept[key]
-            kept.appender.abandon()
+                if self._cache.get(key) is cached:
+                    del self._cache[key]
+            appender.abandon()
             raise
         finally:
             with self._lock:
-                kept.user_count -= 1
-                kept.used_s = time.monotonic()
+                cached.user_count -= 1
+                cached.used_s = time.monotonic()
 
     def append_again(self, file: LogFile, data: bytes, identity: bytes, number: int) -> StoredRecord:
         """Repeat the append of a record with this identity and sequence number, through a new appender."""
-        with self._client.appender_to(*file, identity) as appender:
+        with self._client.appender_to(file.path, file.inode, file.seen, identity) as appender:
             if appender.last_sequence >= number:
-                return StoredRecord(None, 0)  # resuming has sealed its tail
+                return StoredRecord(offset=None, tail_serial=0)
             offset = appender.append(data).result()
             return StoredRecord(offset, appender.tail_serial)
 
     def has_record(self, file: LogFile, identity: bytes, number: int) -> bool:
         """Return whether the record with this identity and sequence number is stored."""
-        appender = self._client.appender_to(*file, identity)
+        appender = self._client.appender_to(file.path, file.inode, file.seen, identity)
         try:
             return appender.last_sequence >= number
         finally:
@@ -133,12 +144,14 @@ class Appenders:
 
     def close_idle(self, idle_s: float = IDLE_S) -> None:
         """Close the appenders that have been idle for `idle_s`, and the oldest ones beyond `APPENDERS_MAX`."""
-        now_s, closing = time.monotonic(), []
+        now_s = time.monotonic()
+        closing: list[Appender] = []
         with self._lock:
-            for key, kept in tuple(self._kept.items()):
-                is_old = now_s - kept.used_s >= idle_s or len(self._kept) > APPENDERS_MAX
-                if is_old and not kept.user_count:
-                    closing.append(self._kept.pop(key).appender)
+            for key, cached in tuple(self._cache.items()):
+                is_old = now_s - cached.used_s >= idle_s or len(self._cache) > APPENDERS_MAX
+                if is_old and not cached.user_count:
+                    del self._cache[key]
+                    closing.append(cached.appender)
         for appender in closing:
             try:
                 appender.close()

@@ -1,6 +1,7 @@
 """Divides the changes of a commit into calls, and decides what to do with the gaps between written ranges. Pure.
 
-A gap is sent in one of three ways:
+One call changes one contiguous range of a file. To carry several written ranges, it must also describe each *gap*
+between them, in one of three ways:
 
 - *Kept*: an extent that leaves the file's bytes as they are. One call can have `KEPT_EXTENTS_MAX` of them.
 - *Filled*: its bytes, read from the file or zeros beyond its end, are stored again. This saves extents and calls.
@@ -18,10 +19,10 @@ from dfs.net.parts import KEPT_EXTENTS_MAX
 
 CONFLICTS_MAX: Final = 50  # retries of one call; each conflict means that another client has made progress
 GAP_SIZE_MAX: Final = 64 * 1024  # the largest gap that is filled
-SMALL_GAP_SIZE_MAX: Final = 4096  # the same, in a commit that would otherwise store too many filled bytes
-FILLED_SIZE_MAX: Final = 16 * 1024 * 1024  # too many is more than this, and more than the program has written
+SMALL_GAP_SIZE_MAX: Final = 4096  # the largest gap that is filled in a wasteful commit
+FILLED_SIZE_MAX: Final = 16 * 1024 * 1024  # a commit is wasteful if it fills more than this, and more than it writes
 READ_SIZE_MAX: Final = 4 * 1024 * 1024  # bytes that one call may read to fill its gaps
-GAP_COST_MIN: Final = 512  # the least that a gap counts towards that, which limits the gaps that a call lists
+GAP_COST_MIN: Final = 512  # the least that a gap counts towards `READ_SIZE_MAX`; this limits the gaps of a call
 DENSE_COUNT_MIN: Final = 5  # the gaps between this many nearby ranges are filled even if they could be kept
 HOLES_MAX: Final = COMMIT_CHUNKS_MAX // 4  # in one call, which leaves enough extents for the data between them
 
@@ -29,9 +30,10 @@ HOLES_MAX: Final = COMMIT_CHUNKS_MAX // 4  # in one call, which leaves enough ex
 class Rules(NamedTuple):
     """How one commit treats gaps."""
 
-    gap_size_max: int
+    gap_size_max: int  # the largest gap that is filled
 
     def is_hole(self, part: Part) -> bool:
+        """Return whether a part consists of too many zeros to store them."""
         return part.is_zero and part.length > self.gap_size_max
 
 
@@ -46,17 +48,22 @@ def rules_for(changes: DirtyRanges) -> Rules:
     """Choose the rules of a commit."""
     if changes.written == changes.size:  # no gaps
         return Rules(GAP_SIZE_MAX)
-    gaps = (part.length for part in changes.parts(0, changes.size) if part.data is None)
-    filled_size = sum(length for length in gaps if length <= GAP_SIZE_MAX)
+    filled_size = 0
+    for part in changes.parts(0, changes.size):
+        if part.data is None and part.length <= GAP_SIZE_MAX:
+            filled_size += part.length
     is_wasteful = filled_size > max(FILLED_SIZE_MAX, changes.written)
     return Rules(SMALL_GAP_SIZE_MAX if is_wasteful else GAP_SIZE_MAX)
 
 
 def uncommitted(changes: DirtyRanges, committed: Iterable[Range]) -> Iterator[Part]:
     """Yield the data and the zeros of `changes` that lie outside the `committed` ranges, in order."""
+    end_of_file = (changes.size, 0)
     start = 0
-    for offset, length in [*sorted(committed), (changes.size, 0)]:
-        yield from (part for part in changes.parts(start, offset) if not part.is_base)
+    for offset, length in [*sorted(committed), end_of_file]:
+        for part in changes.parts(start, offset):
+            if not part.is_base:
+                yield part
         start = max(start, offset + length)
 
 
@@ -67,61 +74,84 @@ def plan_writes(parts: Iterable[Part], rules: Rules) -> Iterator[Write]:
 
 def plan_safe_writes(parts: Iterable[Part], rules: Rules) -> Iterator[Write]:
     """Divide the data among ordered parts into calls that are valid for any revision of the file."""
-    return _joined((Write([part], []) for part in parts if part.data is not None), rules)
+    pieces = (Write([part], filled=[]) for part in parts if part.data is not None)
+    return _joined(pieces, rules)
+
+
+def plan_replacement(changes: DirtyRanges, rules: Rules) -> list[Part]:
+    """Return the parts at the start of a completely rewritten file that fit in one call."""
+    parts = list(changes.parts(0, changes.size))
+    if len(parts) <= 1:
+        return parts
+    first_write = next(plan_writes(parts, rules))
+    return first_write.parts
 
 
 def plan_delayed_truncation(changes: DirtyRanges) -> tuple[list[Part], bool]:
     """Return the parts of the call that merges an emptied file, and whether they are all of its `changes`.
 
-    If they are too many, the call has only the last data, which makes room in front of the appends of other clients.
+    If they have too many holes, the call has only the last data, behind one hole. That makes room for the other data in
+    front of the appends of other clients.
     """
     parts = list(changes.parts(0, changes.size))
-    if sum(part.is_zero for part in parts) > HOLES_MAX:
-        last = parts[-2:] if parts[-1].is_zero else parts[-1:]
-        return [Part(0, last[0].offset, is_zero=True), *last], False
-    return parts, True
+    hole_count = sum(part.is_zero for part in parts)
+    if hole_count <= HOLES_MAX:
+        return parts, True
+    last_parts = parts[-2:] if parts[-1].is_zero else parts[-1:]
+    room = Part(offset=0, length=last_parts[0].offset, is_zero=True)
+    return [room, *last_parts], False
 
 
 def changed_spans(changes: DirtyRanges) -> Iterator[range]:
     """Yield ranges outside of which no plan replaces an extent."""
-    start = end = -1
-    for part in uncommitted(changes, ()):
-        if end < 0 or part.offset - end > GAP_SIZE_MAX:
-            if end >= 0:
-                yield range(start, end)
-            start = part.offset
-        end = part.end
-    if end >= 0:
-        yield range(start, end)
+    span: range | None = None
+    for part in uncommitted(changes, committed=()):
+        if span is None:
+            span = range(part.offset, part.end)
+        elif part.offset - span.stop <= GAP_SIZE_MAX:  # the gap may be filled
+            span = range(span.start, part.end)
+        else:
+            yield span
+            span = range(part.offset, part.end)
+    if span is not None:
+        yield span
 
 
 def _pieces(parts: Iterable[Part], rules: Rules) -> Iterator[Write]:
     """Yield each dense group of parts with its gaps filled, and each other part alone."""
-    for group, gaps in _nearby(parts, rules):
-        if len(gaps) + 1 >= DENSE_COUNT_MIN:
-            yield Write(group, gaps)
-        else:
-            yield from (Write([part], []) for part in group if not part.is_base)
+    for group in _nearby_groups(parts, rules):
+        range_count = len(group.filled) + 1
+        if range_count >= DENSE_COUNT_MIN:
+            yield group
+            continue
+        for part in group.parts:
+            if not part.is_base:
+                yield Write([part], filled=[])
 
 
-def _cost(gap: int) -> int:
-    return gap and max(gap, GAP_COST_MIN)
+def _read_cost(gap_size: int) -> int:
+    """Return how much a filled gap counts towards `READ_SIZE_MAX`."""
+    return max(gap_size, GAP_COST_MIN) if gap_size else 0
 
 
-def _nearby(parts: Iterable[Part], rules: Rules) -> Iterator[Write]:
+def _nearby_groups(parts: Iterable[Part], rules: Rules) -> Iterator[Write]:
     """Group parts whose gaps are short enough to be filled. A hole ends its group."""
-    group, read_size = Write([], []), 0
+    group = Write(parts=[], filled=[])
+    read_size = 0
     for part in parts:
         if group.parts:
-            last = group.parts[-1]
-            gap = part.offset - last.end
-            if gap > rules.gap_size_max or read_size + _cost(gap) > READ_SIZE_MAX or rules.is_hole(last):
+            previous = group.parts[-1]
+            gap_size = part.offset - previous.end
+            gap_cost = _read_cost(gap_size)
+            can_fill = gap_size <= rules.gap_size_max and read_size + gap_cost <= READ_SIZE_MAX
+            if not can_fill or rules.is_hole(previous):
                 yield group
-                group, read_size = Write([], []), 0
-            elif gap:
-                group.parts.append(Part(last.end, gap))
-                group.filled.append((last.end, gap))
-                read_size += _cost(gap)
+                group = Write(parts=[], filled=[])
+                read_size = 0
+            elif gap_size:
+                group.parts.append(Part(previous.end, gap_size))
+                group.filled.append((previous.end, gap_size))
+                read_size += gap_cost
         group.parts.append(part)
     if group.parts:
         yield group
@@ -129,20 +159,34 @@ def _nearby(parts: Iterable[Part], rules: Rules) -> Iterator[Write]:
 
 def _joined(pieces: Iterable[Write], rules: Rules) -> Iterator[Write]:
     """Join pieces with kept gaps, up to the limits of one call."""
-    write, kept_count, hole_count, read_size = Write([], []), 0, 0, 0
+    write = Write(parts=[], filled=[])
+    kept_count = 0
+    hole_count = 0
+    read_size = 0
     for piece in pieces:
-        end = write.parts[-1].end if write.parts else piece.parts[0].offset
-        gap, size = piece.parts[0].offset - end, sum(_cost(length) for _, length in piece.filled)
-        holes = rules.is_hole(piece.parts[-1])
-        has_too_many = kept_count + bool(gap) > KEPT_EXTENTS_MAX or hole_count + holes > HOLES_MAX
-        if has_too_many or read_size + size > READ_SIZE_MAX:
+        piece_start = piece.parts[0].offset
+        gap_start = write.parts[-1].end if write.parts else piece_start
+        gap_size = piece_start - gap_start
+        added_kept_count = 1 if gap_size else 0
+        added_hole_count = 1 if rules.is_hole(piece.parts[-1]) else 0
+        added_read_size = sum([_read_cost(length) for _, length in piece.filled])
+        fits = (
+            kept_count + added_kept_count <= KEPT_EXTENTS_MAX
+            and hole_count + added_hole_count <= HOLES_MAX
+            and read_size + added_read_size <= READ_SIZE_MAX
+        )
+        if not fits:
             yield write
-            write, kept_count, hole_count, read_size = Write([], []), 0, 0, 0
-        elif gap:
-            write.parts.append(Part(end, gap))
+            write = Write(parts=[], filled=[])
+            kept_count = 0
+            hole_count = 0
+            read_size = 0
+        elif gap_size:
+            write.parts.append(Part(gap_start, gap_size))
             kept_count += 1
         write.parts.extend(piece.parts)
         write.filled.extend(piece.filled)
-        hole_count, read_size = hole_count + holes, read_size + size
+        hole_count += added_hole_count
+        read_size += added_read_size
     if write.parts:
         yield write

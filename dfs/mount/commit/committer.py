@@ -1,180 +1,309 @@
-"""Stores the changes of open files in chunks, and commits them on top of the concurrent changes of other clients."""
+"""Stores the changes of open files in chunks, and commits them on top of the concurrent changes of other clients.
 
-import contextlib
+`Committer.apply` makes one attempt at a commit, in these steps:
+
+1. If an earlier attempt has failed, check what has happened to the file since.
+2. Commit the truncation, if there is one. If no old byte remains, the same call carries the new content and the
+   attributes, which usually completes the commit. If another client has written first, see the package `truncation`.
+3. Replay the recorded writes of an earlier attempt (`replay.py`).
+4. Write the remaining ranges (`content_calls.py`).
+5. Set the attributes.
+
+The committer keeps no state about a file. Its caller decides when to commit, and what to do after a failure.
+"""
+
 import stat
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import NamedTuple
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from dfs import errors, paths
-from dfs.client.parallel import Cancellation
 from dfs.client.write.sources import opened
 from dfs.client.write.upload import NO_CALL
-from dfs.mount.buffers.dirty_ranges import DirtyRanges, Part, Range
+from dfs.mount.buffers.dirty_ranges import DirtyRanges, Range
 from dfs.mount.commit.changes import Changes, Committed
 from dfs.mount.commit.commit_plan import (
     CONFLICTS_MAX,
     Rules,
-    Write,
     plan_delayed_truncation,
-    plan_safe_writes,
+    plan_replacement,
     plan_writes,
     rules_for,
     uncommitted,
 )
-from dfs.mount.commit.lost_revisions import is_lost, is_number_lost, lost_error
-from dfs.mount.commit.outcome import Facts, Footprint, Outcome, Yielding, outcome_of
-from dfs.mount.commit.shared_chunks import store_parts
+from dfs.mount.commit.content_calls import ContentCalls
+from dfs.mount.commit.lost_revisions import is_number_lost
+from dfs.mount.commit.outcome import Facts, Footprint, Outcome, Yielding
+from dfs.mount.commit.replay import Replay
+from dfs.mount.commit.revision_checks import SupersededError
+from dfs.mount.commit.target import Target
 from dfs.mount.commit.truncation.by_edits import commit_truncation
 from dfs.mount.commit.truncation.steps import LateTruncation, Steps, Truncated
 from dfs.mount.handover.local_copies import save_local_copy
 from dfs.mount.remote.client import MountClient
 from dfs.mount.status import GONE, NOT_STORED, revision_of, with_mtime
 from dfs.net import messages as m
-from dfs.net.parts import HOLE_NUMBER, FileStatus, NewAttributes, NewChunk, NewExtent
+from dfs.net.parts import HOLE_NUMBER, FileStatus, NewAttributes, NewExtent
+
+_NO_ATTRIBUTES: Final = NewAttributes()
+_REFUSALS: Final = (errors.AccessDenied, errors.QuotaExceeded, *NOT_STORED)  # these errors can hide a conflict
 
 
-class _SupersededError(Exception):
-    """The changes must yield to the later revision `now`."""
+class _Progress(NamedTuple):
+    """How far the truncation has brought a commit."""
 
-    def __init__(self, now: FileStatus) -> None:
-        self.now = now
-
-
-class _Target(NamedTuple):
-    """The file that a commit changes. `mtime_ns` is the time of the last write; 0 means the time of the commit."""
-
-    path: str
-    chunk_size: int = 0
-    mtime_ns: int = 0
-    rules: Rules = Rules(0)
-    is_new: bool = False  # the commit fails if the file exists
-    is_small: bool = False  # the commit replaces the whole content, which may be sent inline
-    yields: Yielding | None = None  # not set while a replayed conflict could hide a success of this commit
-    outcomes: set[Outcome] | None = None  # collects those that the commit meets
-
-    def mtime_after(self, base: FileStatus) -> int:
-        """Return the mtime for a change of `base`. It must not hide a later write by another client."""
-        return 0 if self.mtime_ns < min(base.mtime_ns, base.ctime_us * 1000) else self.mtime_ns
+    done: Committed
+    committed: Sequence[Range] = ()  # the ranges that need no write any more
+    is_complete: bool = False  # all data and attributes were committed with the truncation
 
 
-def _first_call(changes: DirtyRanges, rules: Rules) -> list[Part]:
-    """Return the parts at the start of a completely rewritten file that fit in one call."""
-    parts = list(changes.parts(0, changes.size))
-    return parts if len(parts) <= 1 else next(plan_writes(parts, rules)).parts
-
-
-class Committer:
-    """Thread-safe."""
+class Committer(ContentCalls):
+    """Changes the content of a mount's open files in the cluster. Thread-safe."""
 
     def __init__(self, client: MountClient) -> None:
-        self._core = client.core
-        self._journal = client.journal
+        super().__init__(client)
+        self._replay = Replay(client)
         self._write_back = client.write_back
         self._lookup = client.lookup
         self._set_attributes = client.set_attributes
 
-    def apply(self, path: str, wanted: Changes, chunk_size: int) -> Committed:
+    # --- the commit of dirty ranges -------------------------------------------------------------------------
+
+    def apply(self, path: str, changes: Changes, chunk_size: int) -> Committed:
         """Store and commit the changes of a file.
 
         Concurrent changes by other clients survive outside the written ranges. A complete replacement of the content is
         atomic, unless it has more holes than one call can take. Raise `Conflict` if the file no longer exists.
         """
-        rules = rules_for(wanted.ranges)
         outcomes: set[Outcome] = set()
-        target = _Target(path, chunk_size, wanted.mtime_ns, rules, outcomes=outcomes)
+        rules = rules_for(changes.ranges)
+        target = Target(path, chunk_size, mtime_ns=changes.mtime_ns, rules=rules, outcomes=outcomes)
         try:
             try:
-                done = self._apply(target, wanted)
-                return done._replace(is_merged=True) if outcomes and Outcome.MERGED in outcomes else done
-            except _SupersededError as later:
-                return Committed(later.now, is_alone=False, is_superseded=True)
-            except (errors.AccessDenied, errors.QuotaExceeded, *NOT_STORED) as error:  # these can hide a conflict
-                has_stored = self._journal is not None and self._journal.last_status is not None
-                may_be_stored = has_stored or error.may_have_happened or self._pending()
-                is_cut = wanted.ranges.kept < wanted.base.size and wanted.history.emptied is None
-                if wanted.yields and not (may_be_stored or is_cut):
-                    outcome, now = self._judge(path, wanted.base, yields=wanted.yields)
-                    if outcome is Outcome.SUPERSEDED:
-                        return Committed(now, is_alone=False, is_superseded=True)
-                raise
+                done = self._apply(target, changes)
+            except SupersededError as superseded:
+                return Committed(superseded.now, is_alone=False, is_superseded=True)
+            except _REFUSALS as refusal:
+                later = self._find_superseding_revision(path, changes, refusal)
+                if later is None:
+                    raise
+                return Committed(later, is_alone=False, is_superseded=True)
         except errors.NotFound:
-            text = f"{wanted.base.path!r} no longer exists, so its changes cannot be committed"
+            text = f"{changes.base.path!r} no longer exists, so its changes cannot be committed"
             raise errors.Conflict(text) from None
+        if outcomes and Outcome.MERGED in outcomes:
+            return done._replace(is_merged=True)
+        return done
 
-    def _apply(self, target: _Target, wanted: Changes) -> Committed:
-        base, changes, new, mtime_ns, (tried_size, emptied, is_cut_refused, _, empty_revision, *_), yields = wanted
-        yields = yields if changes.written or changes.size > changes.kept else None
-        pending = self._pending()  # if any, the previous daemon has checked
+    def _apply(self, target: Target, changes: Changes) -> Committed:
+        """Run the steps that the module's docstring lists."""
+        ranges = changes.ranges
+        history = changes.history
+        pending = self._replay.pending()
+
+        # 1. Check the file after a failed attempt. If calls are pending, the attempt that recorded them has done so.
+        base = changes.base
+        adds_bytes = ranges.written > 0 or ranges.size > ranges.kept
+        yields = changes.yields if adds_bytes else None
         if yields and yields.is_overtaken:
-            if not pending:  # no conflict would reveal it
-                self._refreshed(target._replace(yields=yields), base)
+            if not pending:  # no conflict would reveal the other client's revision, because it is the base
+                self._checks.refresh(target._replace(yields=yields), base)
             yields = yields._replace(is_overtaken=False)
-        if not pending and wanted.history.is_uncertain and tried_size > changes.min_size:
-            now = self._refreshed(target._replace(yields=yields), base)
-            base = now if now.size <= tried_size and not (is_cut_refused and emptied is None) else base
-        is_cut = changes.kept < base.size
-        is_cut |= any(isinstance(call, m.Truncate) and call.size == changes.kept for call in pending)
-        done, committed = Committed(base, is_alone=True), list[Range]()
-        whole = with_mtime(new, mtime_ns) if new.mtime_us is None else new
-        is_forced = is_cut and emptied is None and not is_cut_refused
-        tries, is_cut_skipped = CONFLICTS_MAX if is_forced else 1, False
+        if history.is_uncertain and not pending:
+            base = self._base_after_uncertain_attempt(target, changes, yields)
+
+        # 2. Commit the truncation. It is forced on any revision of the file, unless it must keep the data of other
+        # clients, or the program was told that it has failed. Those are tried once, on `base`.
+        is_cut = ranges.kept < base.size
+        if pending and not is_cut:
+            is_cut = any(isinstance(call, m.Truncate) and call.size == ranges.kept for call in pending)
+        is_forced = is_cut and history.emptied is None and not history.is_cut_refused
+        tries = CONFLICTS_MAX if is_forced else 1
+        is_cut_skipped = False
         try:
-            if not changes.kept:
-                is_small = changes.size <= m.INLINE_FILE_SIZE_MAX
-                done = self._rewrite(target._replace(is_small=is_small), base, changes, whole, tries)
-                if done.status.size >= changes.size:
-                    return done
-                committed.append((0, done.status.size))
+            if not ranges.kept:
+                progress = self._rewrite(target, base, changes, tries)
             elif is_cut:
-                done = Committed(self._truncate(target, base, changes.kept, tries), is_alone=False)
-        except errors.Conflict:
+                status = self._truncate(target, base, ranges.kept, tries)
+                progress = _Progress(Committed(status, is_alone=False))
+            else:
+                progress = _Progress(Committed(base, is_alone=True))
+        except errors.Conflict:  # another client wrote first
             if is_forced:
                 raise
-            target = target._replace(yields=yields)  # another client wrote first
-            is_cut_skipped = wanted.is_cut_conditional
-            if changes.kept or not (emptied or empty_revision):
-                done = Committed(self._refreshed(target, base), is_alone=False)
-            else:
-                truncated = self._truncate_late(target, base, wanted)
-                done = Committed(truncated.status, is_alone=False)
-                committed += truncated.replayed
-                if truncated.is_complete:
-                    return done
-        done, replayed = self._replay_writes(target, done)
-        committed += replayed
-        if yields and (new != NewAttributes() or any(plan_writes(uncommitted(changes, committed), target.rules))):
-            self._refreshed(target := target._replace(yields=yields), done.status)
-        done = self._write_ranges(target, done, changes, committed)
-        if new != NewAttributes():
-            status = self._set_attributes(target.path, new, follow_symlinks=False, inode=base.inode)
-            done = Committed(status, done.is_alone and status.version == done.status.version)
+            target = target._replace(yields=yields)
+            is_cut_skipped = changes.is_cut_conditional
+            progress = self._continue_after_conflict(target, base, changes)
+        done, committed, is_complete = progress
+        if is_complete:
+            return done
+
+        # 3. Replay the recorded writes.
+        if pending:
+            done, replayed = self._replay.finish_writes(target.path, done)
+            committed = [*committed, *replayed]
+
+        # 4. Write the rest. It may yield from here on, because no replayed conflict can hide a success any more.
+        if yields and _is_anything_left(changes, committed, target.rules):
+            target = target._replace(yields=yields)
+            self._checks.refresh(target, done.status)
+        done = self._write_ranges(target, done, ranges, committed)
+
+        # 5. Set the attributes.
+        if changes.attributes != _NO_ATTRIBUTES:
+            status = self._set_attributes(target.path, changes.attributes, follow_symlinks=False, inode=base.inode)
+            done = Committed(status, is_alone=done.is_alone and status.version == done.status.version)
         return done._replace(is_cut_skipped=True) if is_cut_skipped else done
 
-    def check_room(
-        self, path: str, base: FileStatus, size: int, appended_size: int, *, yields: Yielding | None
-    ) -> None:
-        """Raise `QuotaExceeded` if a file cannot grow to `size` and then take an append. The commit checks again."""
-        outcome, now = self._judge(path, base, yields=yields)
-        if outcome is Outcome.SUPERSEDED:
-            return
-        self._core.upload.check_quota(path, ((size - now.size if size else 0) + appended_size) * now.replication)
+    def _base_after_uncertain_attempt(self, target: Target, changes: Changes, yields: Yielding | None) -> FileStatus:
+        """Return the revision to start from, after a failed attempt that may have extended the file.
 
-    def _rewrite(
-        self, target: _Target, base: FileStatus, changes: DirtyRanges, new: NewAttributes, tries: int
-    ) -> Committed:
-        """Replace the content of a file with as much of `changes` as fits in one call. `new` is set if all fits."""
-        if changes.written == changes.size <= self._write_back.file_size_max:
-            call = replace(NO_CALL, draft=changes.draft)
-            commit = m.CommitFile(call, target.path, (), (), 0, attributes=new, version=base.version)
-            if isinstance(
-                reply := self._write_back.defer(commit, b"".join(run for _, run in changes.runs())), m.StatReply
-            ):
-                return Committed(reply.status, is_alone=True)
-        parts = _first_call(changes, target.rules)
-        is_complete = sum(part.length for part in parts) == changes.size
-        return self._replace(target, base, parts, new if is_complete else NewAttributes(), tries)
+        If the program has truncated the file since, that excess must be removed again. The commit then starts from the
+        current revision, provided that the attempt can account for its size.
+        """
+        history = changes.history
+        if history.tried_size <= changes.ranges.min_size:
+            return changes.base
+        now = self._checks.refresh(target._replace(yields=yields), changes.base)
+        requires_unchanged_file = history.is_cut_refused and history.emptied is None
+        if requires_unchanged_file or now.size > history.tried_size:
+            return changes.base
+        return now
+
+    def _rewrite(self, target: Target, base: FileStatus, changes: Changes, tries: int) -> _Progress:
+        """Replace the content of a file with as much of `changes` as fits in one call.
+
+        If all data fits, the call also sets the attributes. Under write-back, the call of a small file may be deferred.
+        """
+        ranges = changes.ranges
+        attributes = changes.attributes
+        if attributes.mtime_us is None:
+            attributes = with_mtime(attributes, changes.mtime_ns)
+
+        done = None
+        if ranges.written == ranges.size and ranges.size <= self._write_back.file_size_max:
+            done = self._defer_rewrite(target.path, base, ranges, attributes)
+        if done is None:
+            parts = plan_replacement(ranges, target.rules)
+            if sum(part.length for part in parts) != ranges.size:
+                attributes = _NO_ATTRIBUTES
+            target = target._replace(is_small=ranges.size <= m.INLINE_FILE_SIZE_MAX)
+            done = self._replace(target, base, parts, attributes, tries)
+        size = done.status.size
+        return _Progress(done, committed=[(0, size)], is_complete=size >= ranges.size)
+
+    def _defer_rewrite(
+        self, path: str, base: FileStatus, ranges: DirtyRanges, attributes: NewAttributes
+    ) -> Committed | None:
+        """Queue the whole content of a file for write-back. Return None if it must be sent directly."""
+        message = m.CommitFile(
+            call=replace(NO_CALL, draft=ranges.draft),
+            path=path,
+            chunks=(),
+            extents=(),
+            replication=0,
+            attributes=attributes,
+            version=base.version,
+        )
+        data = b"".join([run for _, run in ranges.runs()])
+        reply = self._write_back.defer(message, data)
+        return Committed(reply.status, is_alone=True) if isinstance(reply, m.StatReply) else None
+
+    def _continue_after_conflict(self, target: Target, base: FileStatus, changes: Changes) -> _Progress:
+        """Merge a truncation to size 0 with another client's change. Skip any other truncation that is not forced."""
+        history = changes.history
+        has_emptied = not changes.ranges.kept and (history.emptied is not None or history.empty_revision != 0)
+        if not has_emptied:
+            return _Progress(Committed(self._checks.refresh(target, base), is_alone=False))
+        truncated = self._truncate_late(target, base, changes)
+        done = Committed(truncated.status, is_alone=False)
+        return _Progress(done, committed=truncated.replayed, is_complete=truncated.is_complete)
+
+    def _truncate_late(self, target: Target, base: FileStatus, changes: Changes) -> Truncated:
+        """Replay or commit a truncation to size 0 of a file that another client has changed since."""
+        parts, is_complete = plan_delayed_truncation(changes.ranges)
+        attributes = changes.attributes if is_complete else _NO_ATTRIBUTES
+        status = self._replay.finish_replacement(target.path, attributes)
+        if status is not None:
+            return Truncated(status, is_complete=is_complete)
+        done, replayed = self._replay.finish_writes(target.path, Committed(base, is_alone=False))
+
+        def merge(now: FileStatus, emptied_revision: int) -> FileStatus:
+            # All zeros are sent as holes, because the masters keep the bytes of other clients only in holes.
+            sparse = target._replace(rules=Rules(gap_size_max=0))
+            merged = self._replace(sparse, now, parts, attributes, CONFLICTS_MAX, emptied_revision)
+            return merged.status
+
+        steps = Steps(
+            refresh=lambda: self._checks.refresh(target, base),
+            merge=merge,
+            replace=lambda now, content: self._replace(target, now, content, attributes, tries=1).status,
+            truncate=lambda now, size: self._truncate(target, now, size, tries=1),
+            store_in_trash=self.store_in_trash,
+            unrecorded=self._replay.unrecorded,
+        )
+        late = LateTruncation(
+            path=target.path,
+            chunk_size=target.chunk_size,
+            ranges=changes.ranges,
+            history=changes.history,
+            parts=parts,
+            is_complete=is_complete,
+        )
+        return commit_truncation(self._core, late, steps, earlier=Truncated(done.status, replayed=replayed))
+
+    def _find_superseding_revision(self, path: str, changes: Changes, refusal: errors.DfsError) -> FileStatus | None:
+        """Return the revision to which the changes of a refused commit must yield, if there is one."""
+        may_be_stored = self._replay.has_changed_file() or refusal.may_have_happened or self._replay.pending()
+        is_cut = changes.ranges.kept < changes.base.size and changes.history.emptied is None
+        if not changes.yields or may_be_stored or is_cut:
+            return None
+        outcome, now = self._checks.judge(path, changes.base, yields=changes.yields)
+        return now if outcome is Outcome.SUPERSEDED else None
+
+    # --- changes that take one call -------------------------------------------------------------------------
+
+    def append_to(self, path: str, base: FileStatus, data: bytes, mtime_ns: int) -> FileStatus:
+        """Append bytes atomically, as new extents."""
+        message = m.AppendExtents(
+            call=NO_CALL,
+            path=path,
+            chunks=(),
+            extents=(),
+            inode=base.inode,
+            mtime_ns=Target(path, mtime_ns=mtime_ns).mtime_after(base),
+            seen=revision_of(base),
+        )
+        if len(data) <= self._write_back.file_size_max:
+            reply = self._write_back.defer(message, data)
+            if isinstance(reply, m.StatReply):
+                return reply.status
+        return self._core.upload.store(opened(data), message, replication=0)
+
+    def truncate_revision(self, path: str, base: FileStatus, size: int) -> None:
+        """Truncate a file that still has the revision of `base`; raise `Conflict` otherwise."""
+        self._truncate(Target(path), base, size, tries=1)
+
+    def free_range(self, path: str, base: FileStatus, offset: int, length: int) -> FileStatus:
+        """Turn a range of a file into a hole."""
+
+        def send(expected: FileStatus, accepts_later: bool) -> FileStatus:
+            message = m.WriteRange(
+                call=NO_CALL,
+                path=path,
+                offset=offset,
+                chunks=(),
+                extents=(NewExtent(HOLE_NUMBER, offset=0, length=length),),
+                version=expected.version,
+                accepts_later=accepts_later,
+            )
+            return self._core.change(lambda call: replace(message, call=call), m.StatReply).status
+
+        return self._retry_conflicts(Target(path), base, send).status
+
+    # --- copies of changes that cannot be applied -----------------------------------------------------------
 
     def store_in_trash(self, path: str, label: str, base: FileStatus, ranges: DirtyRanges, chunk_size: int) -> str:
         """Store uncommitted changes of `base` as a deleted file, whose name extends `path`. Return its path.
@@ -182,19 +311,21 @@ class Committer:
         If the trash is disabled, make a local copy and return "". If that fails, or the deletion is refused, the file
         stays in its directory. The data is durable unless this raises.
         """
-        with self._unrecorded():
-            saved, revision = self._store_copy(path, label, base, ranges, chunk_size)
+        with self._replay.unrecorded():
+            copy_path, revision = self._store_copy(path, label, base, ranges, chunk_size)
             try:
-                deleted = self._core.change(lambda call: m.Delete(call, saved, version=revision), m.DeleteReply)
+                deleted = self._core.change(lambda call: m.Delete(call, copy_path, version=revision), m.DeleteReply)
             except errors.DfsError as error:
                 if error.may_have_happened or isinstance(error, GONE):
                     raise
-                return saved
+                return copy_path
             if deleted.trash_id:
-                return saved
-            if save_local_copy(saved, ranges):
+                return copy_path
+            # The trash is disabled, so the deletion has destroyed the copy.
+            if save_local_copy(copy_path, ranges):
                 return ""
-            return self._store_copy(path, label, base, ranges, chunk_size)[0]
+            second_path, _ = self._store_copy(path, label, base, ranges, chunk_size)
+            return second_path
 
     def _store_copy(
         self, path: str, label: str, base: FileStatus, ranges: DirtyRanges, chunk_size: int
@@ -202,280 +333,58 @@ class Committer:
         """Store changes in a file of their own, with holes for the unwritten bytes. Return its path and revision."""
         ranges = ranges.without_base()
         rules = rules_for(ranges)
-        new = NewAttributes(mode=stat.S_IMODE(base.mode) & 0o700, creator=(base.uid, base.gid))
-        saved = self._free_path(path, label, base)
-        self._core.upload.check_quota(saved, ranges.size * base.replication, is_new=True)  # before any upload
-        target = _Target(saved, chunk_size, rules=rules, is_new=True)
-        done = self._replace(target, replace(base, version=0), _first_call(ranges, rules), new, tries=1)
-        target = target._replace(path=paths.at_inode(done.status.inode))
-        try:
-            return saved, self._write_ranges(target, done, ranges, [(0, done.status.size)]).status.version
-        except errors.DfsError:
-            with contextlib.suppress(errors.DfsError):  # the next attempt takes another name
-                self._core.change(
-                    lambda call: m.Delete(call, saved, skip_trash=True, inode=done.status.inode), m.DeleteReply
-                )
-            raise
+        owner_only = NewAttributes(mode=base.mode & stat.S_IRWXU, creator=(base.uid, base.gid))
+        copy_path = self._unused_path(path, label, base)
+        self._core.upload.check_quota(copy_path, ranges.size * base.replication, is_new=True)  # before any upload
 
-    def _free_path(self, path: str, label: str, base: FileStatus) -> str:
+        target = Target(copy_path, chunk_size, rules=rules, is_new=True)
+        created = self._replace(target, replace(base, version=0), plan_replacement(ranges, rules), owner_only, tries=1)
+        inode = created.status.inode
+        target = target._replace(path=paths.at_inode(inode))
+        try:
+            done = self._write_ranges(target, created, ranges, [(0, created.status.size)])
+        except errors.DfsError:
+            with suppress(errors.DfsError):  # if the partial copy stays, the next attempt takes another name
+                self._core.change(lambda call: m.Delete(call, copy_path, skip_trash=True, inode=inode), m.DeleteReply)
+            raise
+        return copy_path, done.status.version
+
+    def _unused_path(self, path: str, label: str, base: FileStatus) -> str:
         """Return an unused path for a copy. An existing file may be the only copy of another mount's changes."""
         number = base.version
         while True:
+            candidate = paths.saved_path(path, label, base.inode, number)
             try:
-                self._lookup(saved := paths.saved_path(path, label, base.inode, number))
+                self._lookup(candidate)
             except errors.NotFound:
-                return saved
+                return candidate
             number += 1
 
-    def _truncate_late(self, target: _Target, base: FileStatus, wanted: Changes) -> Truncated:
-        """Replay or commit a truncation to size 0 of a file that another client has changed since."""
-        parts, is_complete = plan_delayed_truncation(wanted.ranges)
-        new = wanted.attributes if is_complete else NewAttributes()
-        for sent in self._unreplayed(m.CommitFile):
-            with contextlib.suppress(errors.Conflict, errors.LimitExceeded, errors.Unsupported, errors.AccessDenied):
-                return Truncated(self._resend(replace(sent, attributes=new), target.path), is_complete)
-        done, replayed = self._replay_writes(target, Committed(base, is_alone=False))
-        sparse = target._replace(rules=target.rules._replace(gap_size_max=0))
-        steps = Steps(
-            refresh=lambda: self._refreshed(target, base),
-            merge=lambda now, revision: self._replace(sparse, now, parts, new, CONFLICTS_MAX, revision).status,
-            replace=lambda now, content: self._replace(target, now, content, new, tries=1).status,
-            truncate=lambda now, size: self._truncate(target, now, size, tries=1),
-            store_in_trash=self.store_in_trash,
-            unrecorded=self._unrecorded,
-        )
-        late = LateTruncation(target.path, target.chunk_size, wanted.ranges, wanted.history, parts, is_complete)
-        return commit_truncation(self._core, late, steps, Truncated(done.status, replayed=replayed))
+    # --- questions to the masters ---------------------------------------------------------------------------
 
-    def _replace(
-        self,
-        target: _Target,
-        base: FileStatus,
-        parts: Iterable[Part],
-        new: NewAttributes,
-        tries: int,
-        emptied_revision: int = 0,
-    ) -> Committed:
-        """Replace the content of a file with contiguous parts, atomically. See `CommitFile.emptied_version`."""
-        chunks, extents = self._store(target, parts, base)
-        message = m.CommitFile(
-            NO_CALL, target.path, chunks, extents, base.replication, overwrite=not target.is_new, attributes=new
-        )
-
-        def commit(base: FileStatus, accepts_later: bool) -> FileStatus:
-            sent = replace(message, version=base.version, accepts_later=accepts_later, emptied_version=emptied_revision)
-            return self._core.upload.commit(sent, chunks, m.StatReply).status
-
-        return self._commit(target, base, commit, tries)
-
-    def _write_ranges(
-        self, target: _Target, done: Committed, changes: DirtyRanges, committed: list[Range]
-    ) -> Committed:
-        """Write the parts of `changes` that are not among the ranges `committed`."""
-        for write in plan_writes(uncommitted(changes, committed), target.rules):
-            done = self._write_planned(target, done, write)
-        return done
-
-    def _replay_writes(self, target: _Target, done: Committed) -> tuple[Committed, list[Range]]:
-        """Finish the recorded writes of an earlier attempt, and return the ranges of those that succeeded.
-
-        Each call holds all changes within its range. A replay therefore does not depend on how the earlier attempt,
-        possibly by another release, divided the commit into calls.
-        """
-        replayed: list[Range] = []
-        for sent in self._unreplayed(m.WriteRange):
-            try:
-                status = self._resend(sent, target.path)
-            except errors.Conflict, errors.LimitExceeded:  # a later call may have written the range instead
-                done = Committed(done.status, is_alone=False)
-            else:
-                done = Committed(status, done.is_alone and sent.version == done.status.version)
-                replayed.append((sent.offset, sum(extent.length for extent in sent.extents)))
-        return done, replayed
-
-    def _unrecorded(self) -> contextlib.AbstractContextManager[None]:
-        return contextlib.nullcontext() if self._journal is None else self._journal.unrecorded()
-
-    def _pending(self) -> list[m.Message]:
-        return [] if self._journal is None else self._journal.pending
-
-    def _unreplayed[T: m.Message](self, kind: type[T]) -> Iterator[T]:
-        """Yield the recorded calls of one type. A replay takes several if the earlier ones failed at other paths."""
-        for sent in self._pending():
-            if isinstance(sent, kind) and any(sent is call for call in self._pending()):
-                yield sent
-
-    def _resend(self, sent: m.CommitFile | m.WriteRange, path: str) -> FileStatus:
-        return self._core.change(
-            lambda call: replace(sent, call=call, path=path, accepts_later=False), m.StatReply
-        ).status
-
-    def _write_planned(self, target: _Target, done: Committed, write: Write) -> Committed:
-        """Write with one call, unless its filled gaps or its zeros would overwrite the data of another client."""
-        zeros = next((part for part in write.parts if part.is_zero), None)
-        if zeros is None and not write.filled:
-            return self._write(target, done, write.parts)
-        if (zeros is None or done.status.size <= zeros.offset) and (done.is_alone or not write.filled):
-            try:
-                if (parts := self._fill(target.path, done.status, write)) is not None:
-                    first_zeros = [] if zeros is None else [(zeros.offset, zeros.length)]  # they are not an append
-                    return self._write(target, done, parts, sorted(write.filled + first_zeros), tries=1)
-            except errors.Conflict:
-                done = Committed(self._refreshed(target, done.status), is_alone=False)
-        for safe in plan_safe_writes(write.parts, target.rules):
-            done = self._write(target, done, safe.parts)
-        return self._extend(target, done, write.parts[-1].end) if write.parts[-1].is_zero else done
-
-    def _fill(self, path: str, status: FileStatus, write: Write) -> list[Part] | None:
-        """Return the parts of a call with gaps filled from the revision of `status`, or None if that is unreadable."""
-        if not write.filled:
-            return write.parts
-        file = self._core.download.open(path, range(write.filled[0][0], sum(write.filled[-1])), retain=False)
-        if file.version != status.version:
-            raise errors.Conflict(f"{status.path!r} was changed by another client")
-        try:
-            found = file.read_ranges(write.filled)
-        except errors.DfsError:  # this must not prevent the commit
-            return None
-        gaps = {
-            offset: Part(offset, length, memoryview(data.ljust(length, b"\0")))  # another client may have truncated
-            for (offset, length), data in zip(write.filled, found, strict=True)
-        }
-        return [gaps.get(part.offset, part) for part in write.parts]
-
-    def _extend(self, target: _Target, done: Committed, size: int) -> Committed:
-        """Extend a file to at least `size` bytes."""
-        for _ in range(CONFLICTS_MAX):
-            if done.status.size >= size:
-                return done
-            try:
-                return Committed(self._truncate(target, done.status, size, tries=1), is_alone=False)
-            except errors.Conflict:
-                done = Committed(self._refreshed(target, done.status), is_alone=False)
-                if done.status.size < size:  # keeping the last byte is valid for any revision
-                    return self._write(target, done, [Part(size - 1, 1)])
-        raise errors.Conflict(f"{done.status.path!r} changes too often to be extended")
-
-    def _write(
-        self,
-        target: _Target,
-        done: Committed,
-        parts: list[Part],
-        filled: Sequence[Range] = (),
-        tries: int = CONFLICTS_MAX,
-    ) -> Committed:
-        """Store contiguous parts and commit them with one call."""
-        offset, (chunks, extents) = parts[0].offset, self._store(target, parts, done.status)
-        content = target.path, offset, chunks, extents
-
-        def commit(base: FileStatus, accepts_later: bool) -> FileStatus:
-            message = m.WriteRange(
-                NO_CALL, *content, base.version, False, target.mtime_after(base), tuple(filled), accepts_later
-            )
-            return self._core.upload.commit(message, message.chunks, m.StatReply).status
-
-        status, is_alone, *_ = self._commit(target, done.status, commit, tries)
-        return Committed(status, is_alone and done.is_alone)
-
-    def _truncate(self, target: _Target, base: FileStatus, size: int, tries: int = CONFLICTS_MAX) -> FileStatus:
-        def commit(base: FileStatus, accepts_later: bool) -> FileStatus:
-            message = m.Truncate(NO_CALL, target.path, size, base.version, target.mtime_after(base))
-            return self._core.change(
-                lambda call: replace(message, call=call, accepts_later=accepts_later), m.StatReply
-            ).status
-
-        return self._commit(target, base, commit, tries).status
-
-    def truncate_revision(self, path: str, base: FileStatus, size: int) -> None:
-        """Truncate a file that still has the revision of `base`; raise `Conflict` otherwise."""
-        self._truncate(_Target(path), base, size, tries=1)
-
-    def free_range(self, path: str, base: FileStatus, offset: int, length: int) -> FileStatus:
-        """Turn a range of a file into a hole."""
-
-        def commit(now: FileStatus, accepts_later: bool) -> FileStatus:
-            message = m.WriteRange(NO_CALL, path, offset, (), (NewExtent(HOLE_NUMBER, 0, length),), now.version)
-            return self._core.change(
-                lambda call: replace(message, call=call, accepts_later=accepts_later), m.StatReply
-            ).status
-
-        return self._commit(_Target(path), base, commit).status
-
-    def _commit(
-        self,
-        target: _Target,
-        base: FileStatus,
-        commit: Callable[[FileStatus, bool], FileStatus],
-        tries: int = CONFLICTS_MAX,
-    ) -> Committed:
-        """Call `commit` with the file's current revision, and retry if another client changes the file first.
-
-        A retry also accepts any later revision, so that a faster client cannot make all of them fail.
-        """
-        for attempt in range(tries):
-            accepts_later = attempt > 0 and not target.yields
-            try:
-                return Committed(commit(base, accepts_later), is_alone=not attempt)
-            except errors.Conflict as error:  # also with the current revision: a replayed call gets its recorded reply
-                if "too_late" in error.details:
-                    raise
-                base = self._refreshed(target, base)
-        raise errors.Conflict(f"{base.path!r} changes too often to be written")
-
-    def _refreshed(self, target: _Target, old: FileStatus) -> FileStatus:
-        """Return the current status of a file; raise `Conflict` if it no longer exists, or `old` is lost."""
-        outcome, now = self._judge(target.path, old, yields=target.yields)
+    def check_room(
+        self, path: str, base: FileStatus, size: int, appended_size: int, *, yields: Yielding | None
+    ) -> None:
+        """Raise `QuotaExceeded` if a file cannot grow to `size` and then take an append. The commit checks again."""
+        outcome, now = self._checks.judge(path, base, yields=yields)
         if outcome is Outcome.SUPERSEDED:
-            raise _SupersededError(now)
-        if target.outcomes is not None:
-            target.outcomes.add(outcome)
-        return now
-
-    def _judge(self, path: str, base: FileStatus, *, yields: Yielding | None) -> tuple[Outcome, FileStatus]:
-        """Return the outcome of changes of `base`, and the current status. Raise `Conflict` if the file is unusable."""
-        now = self._lookup(path)
-        if now.inode != base.inode:
-            raise errors.Conflict(f"{now.path!r} has been replaced by another file")
-        if (outcome := outcome_of(self._facts(base, now, yields=yields))).is_stale:
-            raise lost_error(now.path)
-        footprint = yields.footprint if yields and outcome is Outcome.SUPERSEDED else None
-        return Outcome.MERGED if footprint and not self.has_conflict(path, base, footprint) else outcome, now
+            return
+        growth = size - now.size if size else 0
+        self._core.upload.check_quota(path, (growth + appended_size) * now.replication)
 
     def has_conflict(self, path: str, base: FileStatus, footprint: Footprint) -> bool:
-        """Return whether the changes of a file since `base` may conflict with uncommitted ones."""
-        return footprint.conflicts_with(self._core.ask(m.SummarizeEdits(path, base.version), m.EditSummary))
+        """Return whether the edits of a file since `base` may conflict with uncommitted changes."""
+        return self._checks.has_conflict(path, base, footprint)
 
     def facts(self, path: str, base: FileStatus) -> Facts:
-        """Ask the masters what has become of a revision. The file may be gone."""
-        now = None
-        with contextlib.suppress(*GONE):
-            now = self._lookup(path)
-        return self._facts(base, now, yields=None)
-
-    def _facts(self, base: FileStatus, now: FileStatus | None, *, yields: Yielding | None) -> Facts:
-        is_rejected = self._write_back.is_rejected(base.version)
-        was_lost = not is_rejected and is_lost(self._core, base, now)
-        return Facts(base, now, is_rejected=is_rejected, is_lost=was_lost, yields=yields)
+        """Return what has become of a revision. The file may be gone."""
+        return self._checks.facts(path, base)
 
     def is_tail_lost(self, serial: int) -> bool:
         """Return whether a restore of the masters has lost the tail with this serial number."""
         return is_number_lost(self._core, serial)
 
-    def append_to(self, path: str, base: FileStatus, data: bytes, mtime_ns: int) -> FileStatus:
-        """Append bytes atomically, as new extents."""
-        mtime_ns = _Target(path, mtime_ns=mtime_ns).mtime_after(base)
-        commit = m.AppendExtents(NO_CALL, path, (), (), inode=base.inode, mtime_ns=mtime_ns, seen=revision_of(base))
-        is_small = len(data) <= self._write_back.file_size_max
-        if is_small and isinstance(reply := self._write_back.defer(commit, data), m.StatReply):
-            return reply.status
-        return self._core.upload.store(opened(data), commit, 0)
 
-    def _store(
-        self, target: _Target, parts: Iterable[Part], base: FileStatus
-    ) -> tuple[tuple[NewChunk, ...], tuple[NewExtent, ...]]:
-        def store(data: memoryview) -> NewChunk:
-            if target.is_small:
-                return self._core.upload.store_small_file(data, base.path, base.replication)
-            return self._core.upload.store_pack(data, base.path, base.replication, Cancellation())
-
-        return store_parts(parts, target.rules, target.chunk_size, store)
+def _is_anything_left(changes: Changes, committed: Sequence[Range], rules: Rules) -> bool:
+    """Return whether `changes` have attributes, or need a write outside the `committed` ranges."""
+    return changes.attributes != _NO_ATTRIBUTES or any(plan_writes(uncommitted(changes.ranges, committed), rules))

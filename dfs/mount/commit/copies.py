@@ -25,21 +25,21 @@ from dfs.mount.status import GONE, NOT_STORED
 from dfs.net.parts import FileStatus
 from dfs.runtime.log import get_logger
 
-RETRY_S: Final = 30.0
+RETRY_S: Final = 30.0  # between attempts to store the waiting copies
 _REFUSALS: Final = (errors.QuotaExceeded, errors.LimitExceeded, errors.AccessDenied, errors.NotFound, *NOT_STORED)
 
 log = get_logger(__name__)
 
 
-class _Waiting(msgspec.Struct, array_like=True):
-    """A record of the handover state. It has the arguments of `Copies.save`."""
+class _WaitingCopy(msgspec.Struct, array_like=True):
+    """A copy that could not be stored yet, as a record of the handover state. It has the arguments of `Copies.save`."""
 
     directories: list[str]
     path: str
     label: str
     base: FileStatus
-    size: int
-    runs: list[tuple[int, bytes]]
+    size: int  # of the changed file
+    runs: list[tuple[int, bytes]]  # the written data, by offset
 
     @property
     def saved_path(self) -> str:
@@ -50,7 +50,7 @@ class _Waiting(msgspec.Struct, array_like=True):
         return sum(RUN_OVERHEAD + len(run) for _, run in self.runs)
 
     def ranges(self) -> DirtyRanges:
-        ranges = DirtyRanges(0)
+        ranges = DirtyRanges(size=0)
         ranges.truncate(self.size)
         for offset, run in self.runs:
             ranges.write(offset, run)
@@ -58,7 +58,7 @@ class _Waiting(msgspec.Struct, array_like=True):
 
 
 class Copies:
-    """Thread-safe."""
+    """Saves copies, and retries those that wait. Thread-safe."""
 
     def __init__(
         self,
@@ -70,34 +70,45 @@ class Copies:
         chunk_size: int,
     ) -> None:
         self._committer = committer
-        self._client, self._nodes, self._handover = client, nodes, handover
-        self._memory, self._chunk_size = memory, chunk_size
-        self._retry_lock, self._tried_s = threading.Lock(), time.monotonic()
-        self.waiting: dict[int, _Waiting] = {}  # by slot
+        self._client = client
+        self._nodes = nodes
+        self._handover = handover
+        self._memory = memory
+        self._chunk_size = chunk_size
+        self._retry_lock = threading.Lock()
+        self._tried_s = time.monotonic()
+        self.waiting: dict[int, _WaitingCopy] = {}  # by the slot of their record
         for record in handover.latest(WAITING_COPY):
-            self._add(record.slot, msgspec.msgpack.decode(record.body, type=_Waiting))
+            self._add(record.slot, msgspec.msgpack.decode(record.body, type=_WaitingCopy))
 
     def save(self, directories: list[str], path: str, label: str, base: FileStatus, ranges: DirtyRanges) -> str:
         """Save changes of the file at `path`. Return the copy's path in the cluster, or "" if it is elsewhere.
 
-        The caller may drop the changes unless this raises, as during an outage.
+        The copy is made in the first usable one of `directories`, and `label` becomes a part of its name. The caller
+        may drop the changes unless this raises, as it does during an outage.
         """
         with suppress(*_REFUSALS):
             return self._store_in_trash(directories, path, label, base, ranges)
-        copy = _Waiting(directories, path, label, base, ranges.size, [(at, bytes(run)) for at, run in ranges.runs()])
+        runs = [(offset, bytes(run)) for offset, run in ranges.runs()]
+        copy = _WaitingCopy(directories=directories, path=path, label=label, base=base, size=ranges.size, runs=runs)
         if not save_local_copy(copy.saved_path, ranges):
-            self._add(self._handover.replace(None, WAITING_COPY, self._handover.records.next_sequence(), copy), copy)
+            key = self._handover.records.next_sequence()
+            slot = self._handover.replace(None, WAITING_COPY, key, copy)
+            self._add(slot, copy)
         return ""
 
     def _store_in_trash(
         self, directories: list[str], path: str, label: str, base: FileStatus, ranges: DirtyRanges
     ) -> str:
         """Call `Committer.store_in_trash` in the first of `directories` that can be used, or in the mounted one."""
+        name = paths.basename(path) or "unnamed"
         for directory in (*directories, self._nodes.root.path):
-            # The name is invalid in a deleted directory, or if the path gets too long. The writer's locks may be lost.
+            # The name is invalid in a deleted directory, or if the path gets too long. The copy is made without the
+            # fencing token of the writer, whose locks may be lost.
             with suppress(*GONE, errors.InvalidName, errors.AccessDenied), changing(None):
-                beside = paths.join(self._client.lookup(directory).path, paths.basename(path) or "unnamed")
-                return self._committer.store_in_trash(beside, label, base, ranges, self._chunk_size)
+                directory_path = self._client.lookup(directory).path
+                path_in_directory = paths.join(directory_path, name)
+                return self._committer.store_in_trash(path_in_directory, label, base, ranges, self._chunk_size)
         raise errors.NotFound("the mounted directory no longer exists, or the access key cannot write to it")
 
     # --- waiting copies -------------------------------------------------------------------------------------
@@ -106,9 +117,11 @@ class Copies:
         return [copy.saved_path for copy in tuple(self.waiting.values())]
 
     def is_due(self, now_s: float) -> bool:
+        """Return whether it is time to retry the waiting copies."""
         return bool(self.waiting) and now_s - self._tried_s >= RETRY_S and not self._retry_lock.locked()
 
     def retry_quietly(self) -> None:
+        """Like `retry`, but log a failure."""
         try:
             self.retry()
         except errors.DfsError as error:
@@ -117,10 +130,11 @@ class Copies:
     def retry(self) -> None:
         """Store the waiting copies, or raise. The local disk comes first, because it works during an outage."""
         with self._retry_lock:
-            self._tried_s, refusal = time.monotonic(), None
+            self._tried_s = time.monotonic()
             for slot, copy in self.waiting.copy().items():
                 if save_local_copy(copy.saved_path, copy.ranges()):
                     self._remove(slot)
+            refusal = None
             for slot, copy in self.waiting.copy().items():
                 try:
                     saved = self._store_in_trash(copy.directories, copy.path, copy.label, copy.base, copy.ranges())
@@ -133,10 +147,11 @@ class Copies:
             if refusal is not None:
                 raise refusal
 
-    def _add(self, slot: int, copy: _Waiting) -> None:
+    def _add(self, slot: int, copy: _WaitingCopy) -> None:
         self._memory.add(copy.memory_size)
         self.waiting[slot] = copy
 
     def _remove(self, slot: int) -> None:
-        self._memory.add(-self.waiting.pop(slot).memory_size)
+        copy = self.waiting.pop(slot)
+        self._memory.add(-copy.memory_size)
         self._handover.records.drop([slot])

@@ -1,7 +1,9 @@
 """Tells whether a revision of a file was lost when the masters returned to an older copy of their state.
 
-Within one history, the revisions of a file only increase, so a lower one proves a loss. A higher one may have been
-written since the restore. The masters then know, because they have skipped all lost numbers.
+A *restore* of the masters from a backup loses the revisions that were made after that backup. Between restores, the
+revisions of a file only increase, so a current revision below a known one proves a loss. A higher one proves nothing,
+because it may have been written since the restore. The masters can then tell, because they have skipped all lost
+numbers.
 
 Records in an open tail have no revision yet. The tail's serial number, from the same counter, stands for them.
 """
@@ -14,7 +16,8 @@ from dfs.mount.status import revision_of
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus
 
-# The masters continue far above the lost numbers: by 1,000 for each millisecond of the outage, or by billions.
+# After a restore, the masters continue far above the lost numbers: by 1,000 for each millisecond of the outage, or by
+# billions. No restore lies between two revisions that are closer than this.
 DISTANCE_MIN: Final = 10_000
 
 
@@ -31,11 +34,12 @@ def is_lost(core: Core, seen: FileStatus, now: FileStatus | None) -> bool:
 
 
 def is_number_lost(core: Core, number: int) -> bool:
-    """Ask the masters whether a lost state has issued a revision or a tail's serial number."""
+    """Ask the masters whether a restore has lost the revision or the tail that has this number."""
     return core.ask(m.CheckVersion(number), m.VersionCheck).is_lost
 
 
 def lost_error(path: str) -> Conflict:
+    """Return the error for an open file that can no longer be used."""
     return Conflict(
         f"the open version of {path!r} was lost when the metadata was restored, a deferred change was rejected or a "
         "truncation failed; open the file again"

@@ -1,15 +1,20 @@
-"""Limits the data that a mount accepts for a full quota. It must do so early, as it retries a failed commit forever.
+"""Limits the data that a mount accepts for a full quota.
 
-1. A write that the quota would refuse at the commit fails at once. Each check is a request, so a file may grow by
-   `UNCHECKED_SIZE` without one, unless its quota is known to be full.
-2. After such a write, a nearly full quota takes no new files until it has more room. They would all stay empty.
+The mount keeps the data of a failed commit in memory and retries it forever, so it must refuse writes before that:
+
+1. A write that the quota would refuse at the commit fails at once (`check_growth`). Each check is a request, so a file
+   may grow by `UNCHECKED_SIZE` without one, unless its quota is known to be full.
+2. After such a write, a nearly full quota takes no new files until it has more room (`check_new_file`). They would all
+   stay empty.
 3. A *rewrite* replaces stored bytes. If rule 1 refuses one of its writes, it is cancelled and the file stays as it was.
-   In a versioned directory, only the commit shows whether it fits, so the number of files that wait is limited too.
+   In a versioned directory, only the commit shows whether it fits, so the number of files that wait for room is limited
+   too (`check_rewrite`).
 
-Once failed commits hold half of the memory, these limits shrink, so that many full quotas cannot use up the rest.
+Once failed commits hold half of the memory, it is *scarce* and these limits shrink, so that many full quotas cannot use
+up the rest.
 
-Each refusal follows a request to the masters, so refusals end as soon as there is room. Without a reply, the commit
-decides.
+Each refusal follows a request to the masters, so refusals end as soon as there is room. If the masters do not reply,
+the write is accepted and the commit decides.
 """
 
 import time
@@ -26,13 +31,14 @@ from dfs.net import messages as m
 from dfs.net.parts import QuotaStatus
 from dfs.runtime.clock import Deadline
 
-UNCHECKED_SIZE: Final = 4 * 1024 * 1024
+UNCHECKED_SIZE: Final = 4 * 1024 * 1024  # by which a file may grow before its first check
 UNCHECKED_SIZE_MIN: Final = 64 * 1024  # the same while memory is scarce
-GRANT_SIZE_MAX: Final = 64 * 1024 * 1024  # by which a file may grow until its next check
+GRANT_SIZE_MAX: Final = 64 * 1024 * 1024  # the most by which a check lets a file grow until the next one
 GRANT_SHARES: Final = 8  # a check grants one share of the room, because other files may be growing too
-WAITING_FILES_MAX: Final = 16  # of one quota, from which rewrites are refused; one while memory is scarce
+WAITING_FILES_MAX: Final = 16  # rewrites are refused if this many files wait for a quota, or 1 if memory is scarce
 REFUSING_S: Final = 1.0  # rule 2 ends after this time without a refusal, so that a smaller file can be tried
 CHECK_TIMEOUT_S: Final = 1.0  # a write must not wait for an outage
+_NO_QUOTA: Final = ""  # in place of the directory of a quota
 
 
 class _Refusal(NamedTuple):
@@ -55,8 +61,8 @@ def _free_names(quota: QuotaStatus) -> int:
     return quota.names - quota.names_used
 
 
-def _has_no_names(quota: QuotaStatus) -> bool:
-    return 0 < quota.names <= quota.names_used
+def _is_out_of_names(quota: QuotaStatus) -> bool:
+    return quota.names > 0 and quota.names_used >= quota.names
 
 
 def _exceeded(directory: str) -> QuotaExceeded:
@@ -64,19 +70,26 @@ def _exceeded(directory: str) -> QuotaExceeded:
 
 
 class Refusals:
-    """Thread-safe: each access to a table is atomic, and a race only adds or omits one check.
+    """Remembers the full quotas and the files that wait for room, and applies the rules above.
 
-    `retry` commits a file whose commit has failed, or discards its data if it was deleted.
+    Thread-safe: each access to a table is atomic, and a race only adds or omits one check. `retry` commits a file whose
+    commit has failed, or discards its data if it was deleted.
     """
 
     def __init__(self, client: MountClient, memory: Memory, retry: Callable[[Node], None]) -> None:
-        self._client, self._memory, self._retry = client, memory, retry
-        self._full: dict[str, _Refusal | None] = {}  # by directory: the quotas that were full when last seen
-        self._waiting: dict[Node, str] = {}  # the files that lack room, and the directory of the quota or ""
+        self._client = client
+        self._memory = memory
+        self._retry = retry
+        # The quotas that were full when last seen, by directory. The value is None until an early refusal.
+        self._full: dict[str, _Refusal | None] = {}
+        # The files whose commit lacked room, with the directory of the quota, or `_NO_QUOTA` for a full cluster.
+        self._waiting: dict[Node, str] = {}
 
     def record_error(self, error: BaseException) -> str:
         """Take note of the quota that has refused a request, and return its directory, or "" for another error."""
-        directory = error.details.get("directory", "") if isinstance(error, QuotaExceeded) else ""
+        if not isinstance(error, QuotaExceeded):
+            return _NO_QUOTA
+        directory = error.details.get("directory", _NO_QUOTA)
         if directory:
             self._full.setdefault(directory, None)
         return directory
@@ -84,19 +97,20 @@ class Refusals:
     def record_failure(self, node: Node, error: BaseException, size: int) -> None:
         """Record that `size` bytes of a file wait after a failed commit."""
         self._memory.set_failed(node, size)
-        if (directory := self.record_error(error)) or is_out_of_space(error):
+        directory = self.record_error(error)
+        if directory or is_out_of_space(error):
             self._waiting[node] = directory
         else:
             self._waiting.pop(node, None)
 
     def forget(self, node: Node) -> None:
         """Record that no data of a file waits any longer."""
-        self._memory.set_failed(node, 0)
+        self._memory.set_failed(node, size=0)
         self._waiting.pop(node, None)
 
     def may_lack_room(self, node: Node) -> bool:
         """Return whether the quota of a file, or the cluster, was full when last seen."""
-        return bool(self._full_above(node)) or "" in tuple(self._waiting.values())
+        return bool(self._full_above(node)) or _NO_QUOTA in tuple(self._waiting.values())
 
     def is_check_due(self, node: Node, growth: int) -> bool:
         """Return whether a file needs `check_growth` before it has `growth` uncommitted bytes beyond its end."""
@@ -106,12 +120,14 @@ class Refusals:
     def check_growth(self, node: Node, growth: int, replication: int) -> int:
         """Raise `QuotaExceeded` unless a file can grow by `growth` bytes. Return how many more need no check."""
         granted = GRANT_SIZE_MAX
-        for quota in self._fetch(node):
-            if not quota.stored_size:
+        for quota in self._fetch_quotas(node):
+            if not quota.stored_size:  # it limits only names
                 continue
             room = _free_size(quota) // replication
             if growth > room:
-                raise self._refuse(quota) if room < UNCHECKED_SIZE else _exceeded(quota.path)
+                if room < UNCHECKED_SIZE:  # the quota is nearly full, so rule 2 applies from now on
+                    self._record_refusal(quota)
+                raise _exceeded(quota.path)
             granted = min(granted, (room - growth) // GRANT_SHARES)
         return granted
 
@@ -119,49 +135,62 @@ class Refusals:
         """Raise `QuotaExceeded` if a quota has no room for an entry, or has just refused a write."""
         if not self._full_above(directory):
             return
-        for quota in self._fetch(directory):
+        for quota in self._fetch_quotas(directory):
             if self._refuses_files(quota):
-                raise self._refuse(quota)
+                self._record_refusal(quota)
+                raise _exceeded(quota.path)
 
     def check_rewrite(self, node: Node) -> None:
         """Raise `QuotaExceeded` if too many other files wait for a quota of this one, and still do not fit."""
         if not self._waiting or node in self._waiting:
             return
-        path, waiting = node.cached_path(), self._waiting.copy()
-        for directory in {found for found in waiting.values() if found and paths.is_below(path, found)}:
-            files = [file for file, found in waiting.items() if found == directory]
-            files.sort(key=lambda file: not file.names())  # the deleted ones are taken first
-            while len(files) >= (1 if self._memory.is_scarce else WAITING_FILES_MAX):
-                file = files.pop()
-                with suppress(DfsError):  # it is reported to the writer of that file
-                    self._retry(file)
-                if self._waiting.get(file) == directory:
-                    raise _exceeded(directory)
+        path = node.cached_path()
+        waiting = self._waiting.copy()
+        directories = {directory for directory in waiting.values() if directory and paths.is_below(path, directory)}
+        for directory in directories:
+            files = [file for file in waiting if waiting[file] == directory]
+            self._retry_excess(files, directory)
+
+    def _retry_excess(self, files: list[Node], directory: str) -> None:
+        """Retry files that wait for the quota of `directory` until few enough remain. Raise if one still waits."""
+        files.sort(key=lambda file: not file.names())  # the deleted ones go to the end, and are retried first
+        while len(files) >= self._waiting_files_max():
+            file = files.pop()
+            with suppress(DfsError):  # it is reported to the writer of that file
+                self._retry(file)
+            if self._waiting.get(file) == directory:
+                raise _exceeded(directory)
+
+    def _waiting_files_max(self) -> int:
+        return 1 if self._memory.is_scarce else WAITING_FILES_MAX
 
     def _refuses_files(self, quota: QuotaStatus) -> bool:
-        last = self._full.get(quota.path)
-        return _has_no_names(quota) or (last is not None and last.applies_to(quota, time.monotonic()))
+        if _is_out_of_names(quota):
+            return True
+        last_refusal = self._full.get(quota.path)
+        return last_refusal is not None and last_refusal.applies_to(quota, time.monotonic())
 
-    def _refuse(self, quota: QuotaStatus) -> QuotaExceeded:
+    def _record_refusal(self, quota: QuotaStatus) -> None:
         self._full[quota.path] = _Refusal(quota, time.monotonic())
-        return _exceeded(quota.path)
 
     def _full_above(self, node: Node) -> list[str]:
+        """Return the directories of the quotas that apply to a node, and that were full when last seen."""
         if not self._full:
             return []
         path = node.cached_path()
         return [directory for directory in tuple(self._full) if paths.is_below(path, directory)]
 
-    def _fetch(self, node: Node) -> tuple[QuotaStatus, ...]:
-        """Return the quotas of a node, or none if the masters do not tell, and forget those that are no longer full."""
-        request, deadline = m.ListQuotas(node.path, "", is_effective=True), Deadline.after(CHECK_TIMEOUT_S)
+    def _fetch_quotas(self, node: Node) -> tuple[QuotaStatus, ...]:
+        """Return the quotas of a node, or none if the masters do not reply. Forget those that are no longer full."""
+        request = m.ListQuotas(node.path, is_effective=True)
+        deadline = Deadline.after(CHECK_TIMEOUT_S)
         try:
             with self._client.waits.suspended():
                 quotas = self._client.core.masters.call(request, m.ListQuotasReply, deadline).entries
         except DfsError:
             quotas = ()
         awaited = set(self._waiting.copy().values())
-        full = {quota.path for quota in quotas if quota.path in awaited or self._refuses_files(quota)}
-        for directory in set(self._full_above(node)) - full:
+        still_full = {quota.path for quota in quotas if quota.path in awaited or self._refuses_files(quota)}
+        for directory in set(self._full_above(node)) - still_full:
             self._full.pop(directory, None)
         return quotas

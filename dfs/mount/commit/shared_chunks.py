@@ -1,4 +1,7 @@
-"""Stores the parts of one call in as few chunks as possible, and lists the extents that they form."""
+"""Stores the parts of one call in as few chunks as possible, and lists the extents that they form.
+
+Short parts are copied one after another into a *shared* chunk. A long part gets chunks of its own.
+"""
 
 from collections.abc import Callable, Iterable
 from typing import Final
@@ -15,54 +18,74 @@ def store_parts(
     parts: Iterable[Part], rules: Rules, chunk_size: int, store: Callable[[memoryview], NewChunk]
 ) -> tuple[tuple[NewChunk, ...], tuple[NewExtent, ...]]:
     """Store contiguous parts with `store`, which makes one chunk. A part of the base content becomes a kept extent."""
-    content = _Content(chunk_size, store)
+    packer = _Packer(chunk_size, store)
     for part in parts:
-        if part.is_base or rules.is_hole(part):
-            content.extents.append(NewExtent(KEPT_NUMBER if part.is_base else HOLE_NUMBER, 0, part.length))
-        elif part.data is not None and part.length > COPIED_SIZE_MAX:
-            content.add_long(part.data)
+        if part.is_base:
+            packer.extents.append(NewExtent(KEPT_NUMBER, offset=0, length=part.length))
+        elif rules.is_hole(part):
+            packer.extents.append(NewExtent(HOLE_NUMBER, offset=0, length=part.length))
+        elif part.data is None:  # too few zeros for a hole
+            packer.add_short(memoryview(bytes(part.length)))
+        elif part.length > COPIED_SIZE_MAX:
+            packer.add_long(part.data)
         else:
-            content.add_short(memoryview(bytes(part.length)) if part.data is None else part.data)
-    content.flush()
-    return tuple(content.chunks[number] for number in range(content.count)), tuple(content.extents)
+            packer.add_short(part.data)
+    packer.store_shared_chunk()
+    chunks = [packer.chunks[number] for number in range(packer.chunk_count)]
+    return tuple(chunks), tuple(packer.extents)
 
 
-class _Content:
-    """A chunk gets its number with its first extent. A shared chunk is stored later, when it is full."""
+class _Packer:
+    """The chunks and extents of one call.
+
+    An extent refers to its chunk by number. A chunk gets that number with its first extent, although a shared chunk is
+    stored later, when it is full.
+    """
 
     def __init__(self, chunk_size: int, store: Callable[[memoryview], NewChunk]) -> None:
-        self._chunk_size, self._store = chunk_size, store
-        self.count = 0
-        self.chunks: dict[int, NewChunk] = {}
+        self._chunk_size = chunk_size
+        self._store = store
+        self.chunk_count = 0  # including the shared chunk that is not stored yet
+        self.chunks: dict[int, NewChunk] = {}  # by number
         self.extents: list[NewExtent] = []
-        self._shared_number, self._shared_size = 0, 0
-        self._shared: list[memoryview] = []
+        self._shared_number = 0
+        self._shared_size = 0
+        self._shared_pieces: list[memoryview] = []
 
     def add_long(self, data: memoryview) -> None:
+        """Store data in chunks of its own."""
         for start in range(0, len(data), self._chunk_size):
             piece = data[start : start + self._chunk_size]
-            self.chunks[self.count] = self._store(piece)
-            self.extents.append(NewExtent(self.count, 0, len(piece)))
-            self.count += 1
+            self.chunks[self.chunk_count] = self._store(piece)
+            self.extents.append(NewExtent(self.chunk_count, offset=0, length=len(piece)))
+            self.chunk_count += 1
 
     def add_short(self, data: memoryview) -> None:
+        """Add data to the shared chunk, and continue in a new one whenever that is full."""
         size_max = min(self._chunk_size, PACK_SIZE)
         while data:
-            if not self._shared:
-                self._shared_number, self.count = self.count, self.count + 1
+            if not self._shared_pieces:
+                self._shared_number = self.chunk_count
+                self.chunk_count += 1
             room = size_max - self._shared_size
-            piece, data = data[:room], data[room:]
+            piece = data[:room]
+            data = data[room:]
             start = self._shared_size
             if self.extents and self.extents[-1].chunk == self._shared_number:
-                start = self.extents.pop().offset  # the piece continues that extent
-            self._shared.append(piece)
+                continued = self.extents.pop()  # a longer extent replaces it
+                start = continued.offset
+            self._shared_pieces.append(piece)
             self._shared_size += len(piece)
-            self.extents.append(NewExtent(self._shared_number, start, self._shared_size - start))
+            self.extents.append(NewExtent(self._shared_number, offset=start, length=self._shared_size - start))
             if self._shared_size == size_max:
-                self.flush()
+                self.store_shared_chunk()
 
-    def flush(self) -> None:
-        if self._shared:
-            data = self._shared[0] if len(self._shared) == 1 else memoryview(b"".join(self._shared))
-            self.chunks[self._shared_number] = self._store(data)
-            self._shared, self._shared_size = [], 0
+    def store_shared_chunk(self) -> None:
+        """Store the shared chunk, unless it is empty."""
+        pieces = self._shared_pieces
+        if not pieces:
+            return
+        data = pieces[0] if len(pieces) == 1 else memoryview(b"".join(pieces))
+        self.chunks[self._shared_number] = self._store(data)
+        self._shared_pieces = []
+        self._shared_size = 0

@@ -1,4 +1,9 @@
-"""Unlocks that wait because the commit of their file has failed: a retry must not overwrite the next holder's data."""
+"""Unlocks that wait because the commit of their file has failed.
+
+The mount commits a file before it releases a lock on it. If that commit fails, the mount keeps the lock, because a
+retry must not overwrite the data of the next holder. The unlock is sent once the data is committed or dropped, or the
+lock is lost. A deferred unlock survives a restart of the daemon.
+"""
 
 import threading
 from collections.abc import Callable, Mapping
@@ -17,16 +22,13 @@ log = get_logger(__name__)
 
 
 class _Deferred(NamedTuple):
-    """`content` is None if the file was not open after a restart. `slot` is that of the unlock's record."""
-
-    content: Content | None
-    commit_count: int
-    slot: int
+    content: Content | None  # None if the file was not open after a restart
+    commit_count: int  # of `content` when the unlock was deferred; a later commit ends the wait
+    slot: int  # of the unlock's record in the handover state
 
 
 class DeferredUnlocks:
-    """Thread-safe. An unlock is sent once the data is committed or dropped, or the lock is lost. It survives a restart
-    of the daemon."""
+    """The waiting unlocks of a mount. A thread checks them for as long as there are any. Thread-safe."""
 
     def __init__(
         self,
@@ -37,17 +39,22 @@ class DeferredUnlocks:
         is_lost: Callable[[FileLock], bool],
     ) -> None:
         """`contents` holds the open files, including those of the previous daemon."""
-        self._handover, self._contents, self._unlock, self._is_lost = handover, contents, unlock, is_lost
-        self._lock = threading.Lock()
+        self._handover = handover
+        self._contents = contents
+        self._unlock = unlock
+        self._is_lost = is_lost
+        self._lock = threading.Lock()  # guards changes of `_unlocks` and `_thread`
         self._sending = threading.Lock()  # held while unlocks are sent
         self._unlocks: dict[FileLock, _Deferred] = {}
         self._thread: threading.Thread | None = None
         self._is_closed = Event()
         for record, lock in handover.deferred_unlocks():
-            content = None if (node := nodes.get(record.key)) is None else contents.get(node)
+            node = nodes.get(record.key)
+            content = None if node is None else contents.get(node)
+            commit_count = 0 if content is None else content.commit_count
             if (older := self._unlocks.get(lock)) is not None:
                 handover.records.drop([older.slot])
-            self._unlocks[lock] = _Deferred(content, 0 if content is None else content.commit_count, record.slot)
+            self._unlocks[lock] = _Deferred(content, commit_count, record.slot)
         if self._unlocks:
             self._start_thread()
 
@@ -56,6 +63,7 @@ class DeferredUnlocks:
         self._is_closed.set()
 
     def has(self, inode: int) -> bool:
+        """Return whether an unlock of a file is waiting."""
         return any(lock.inode == inode for lock in tuple(self._unlocks))
 
     def add(self, lock: FileLock, content: Content) -> None:
@@ -66,7 +74,8 @@ class DeferredUnlocks:
         log.warning("mount_unlock_deferred", inode=lock.inode)
         with self._lock:
             older = self._unlocks.get(lock)
-            slot = self._handover.save_deferred_unlock(content.node.id, lock, None if older is None else older.slot)
+            older_slot = None if older is None else older.slot
+            slot = self._handover.save_deferred_unlock(content.node.id, lock, older_slot)
             self._unlocks[lock] = _Deferred(content, content.commit_count, slot)
             self._start_thread()
 
@@ -76,12 +85,17 @@ class DeferredUnlocks:
             return
         with self._sending:
             for lock, deferred in tuple(self._unlocks.items()):
-                if lock.inode == inode and (not self._is_pending(deferred) or self._is_lost(lock)):
-                    self._unlock(lock)
-                    with self._lock:
-                        self._handover.records.drop([self._unlocks.pop(lock).slot])
+                if lock.inode != inode:
+                    continue
+                if self._awaits_commit(deferred) and not self._is_lost(lock):
+                    continue
+                self._unlock(lock)
+                with self._lock:
+                    sent = self._unlocks.pop(lock)
+                    self._handover.records.drop([sent.slot])
 
-    def _is_pending(self, deferred: _Deferred) -> bool:
+    def _awaits_commit(self, deferred: _Deferred) -> bool:
+        """Return whether the file is still open, with the changes whose commit has failed."""
         content = deferred.content
         if content is None or self._contents.get(content.node) is not content:
             return False
@@ -96,7 +110,8 @@ class DeferredUnlocks:
     def _poll(self) -> None:
         while not self._is_closed.wait(POLL_S):
             with self._lock:
-                if not (inodes := {lock.inode for lock in self._unlocks}):
+                inodes = {lock.inode for lock in self._unlocks}
+                if not inodes:
                     self._thread = None
                     return
             try:

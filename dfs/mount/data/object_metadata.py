@@ -1,5 +1,8 @@
 """Stores the S3 metadata that programs set as an extended attribute (dfs.client.object_metadata.portable).
 
+The attribute lets tools such as tar and rsync copy the metadata of an object together with its data. A value describes
+one content, so it is verified against the file. If it does not apply to the file, it is stored as *inactive*.
+
 The masters remove S3 metadata at each change of the content, but programs need not set it last:
 
 - tar sets it on an empty file, and then writes. The value is *pending*: it is part of the status in the handover
@@ -7,6 +10,8 @@ The masters remove S3 metadata at each change of the content, but programs need 
 - `rsync --inplace` rewrites a file and expects an attribute that was already right to remain. A file that is
   completely rewritten with the same bytes therefore gets its metadata back when it is closed.
 - rsync and editors set it on a temporary file. A value that is inactive there is judged again when the file is renamed.
+
+For the first two cases, `Content.described` keeps the status that had the metadata while the file is being written.
 """
 
 import errno
@@ -30,10 +35,12 @@ from dfs.net.parts import PORTABLE_XATTR, FileStatus, NewAttributes
 
 
 class ObjectMetadata:
-    """Thread-safe. `content` is that of the node if it is open."""
+    """Keeps the S3 metadata of a mount's files. Thread-safe. An argument `content` is None unless the file is open."""
 
     def __init__(self, client: MountClient, nodes: Nodes, calls: CallJournal) -> None:
-        self._client, self._nodes, self._calls = client, nodes, calls
+        self._client = client
+        self._nodes = nodes
+        self._calls = calls
 
     def set(self, node: Node, content: Content | None, encoded: bytes | None, flags: int) -> bool:
         """Set the attribute as setxattr(2) does, or remove it if `encoded` is None.
@@ -45,10 +52,9 @@ class ObjectMetadata:
             content.commit()
         shown = self._client.core.entry(node.path, with_xattrs=True)
         # A writer may have seen the attribute, although a commit of its data has removed it since.
-        is_described = (
-            content is not None and content.described is not None and PORTABLE_XATTR not in dict(shown.xattrs)
-        )
-        if not (is_described or portable.is_converted(shown, encoded)):
+        was_described = content is not None and content.described is not None
+        is_removed_by_commit = was_described and PORTABLE_XATTR not in dict(shown.xattrs)
+        if not (is_removed_by_commit or portable.is_converted(shown, encoded)):
             return False
         if encoded is None:
             raise PermissionError(errno.EPERM, os.strerror(errno.EPERM))
@@ -57,8 +63,9 @@ class ObjectMetadata:
             exists = PORTABLE_XATTR in portable.exported(shown)
             if flags & XATTR_CREATE and exists:
                 raise AlreadyExists(f"extended attribute {PORTABLE_XATTR!r} already exists")
-            if flags & XATTR_REPLACE and not (exists or is_described):
+            if flags & XATTR_REPLACE and not (exists or is_removed_by_commit):
                 raise NoAttribute(f"extended attribute {PORTABLE_XATTR!r} does not exist")
+
         status = self._sealed(node, content)
         verified = self._verified(node, status, value)
         if not portable.applies_to(value, verified, node.name, status.mtime_us):
@@ -75,47 +82,82 @@ class ObjectMetadata:
 
     def opened(self, content: Content, status: FileStatus) -> None:
         """Remember the metadata of a file that is opened for writing, unless an earlier writer has done so."""
-        if status.xattrs and content.described is None and (portable.has_metadata(status) or _awaited(status)):
-            content.described, content.written_size = status, 0
+        if not status.xattrs or content.described is not None:
+            return
+        if portable.has_metadata(status) or _pending_value(status):
+            content.described = status
+            content.written_size = 0
 
     def closed(self, content: Content) -> None:
         """Give a committed file the metadata that was pending, or that a rewrite with the same bytes has removed."""
-        before, node, status = content.described, content.node, content.status
+        before = content.described
+        status = content.status
         if before is None or not content.size:
             return
-        awaited = _awaited(before)
-        value, is_pending = awaited or portable.of_status(before), awaited is not None
-        # Only a pending value was asked for, so only its failure is reported, unless another client has caused it.
-        with suppress(*GONE if is_pending else (DfsError,)):
-            if is_pending and content.is_appended:
+        pending = _pending_value(before)
+        if pending is not None:
+            is_finished = self._store_pending(content, status, pending)
+        else:
+            is_finished = self._restore_after_rewrite(content, status, before)
+        if is_finished:
+            content.described = None
+
+    def _store_pending(self, content: Content, status: FileStatus, value: portable.Portable) -> bool:
+        """Store a value that was set before the data was written. Return whether the file can forget it."""
+        node = content.node
+        # The program has asked for this value, so a failure is reported, unless another client has caused it.
+        with suppress(*GONE):
+            if content.is_appended:
                 status = self._sealed(node, content)
-            if portable.has_metadata(status) or portable.inactive_value(status):
-                return
-            if is_pending or before.size == status.size <= content.written_size:
-                verified = self._verified(node, status, value)
-                if not portable.applies_to(value, verified, node.name, status.mtime_us):
-                    self._send(node, content, portable.inactive(value, verified, status.mtime_us), status.version)
-                elif is_pending:
-                    self._send(node, content, portable.addition(value, verified), status.version)
-                elif verified.md5:
-                    self._send(node, content, portable.renewal(before, verified), status.version)
-            if is_pending and status.size < value.size:  # this may be the close of a duplicate descriptor
-                return
-        content.described = None
+            if _has_value(status):
+                return False
+            verified = self._verified(node, status, value)
+            if portable.applies_to(value, verified, node.name, status.mtime_us):
+                new = portable.addition(value, verified)
+            else:
+                new = portable.inactive(value, verified, status.mtime_us)
+            self._send(node, content, new, status.version)
+            if status.size < value.size:  # this may be the close of a duplicate descriptor, and more data may follow
+                return False
+        return True
+
+    def _restore_after_rewrite(self, content: Content, status: FileStatus, before: FileStatus) -> bool:
+        """Give a completely rewritten file the metadata of `before` again. Return whether the file can forget it."""
+        node = content.node
+        value = portable.of_status(before)
+        with suppress(DfsError):  # no program has asked for this, so none is told of a failure
+            if _has_value(status):
+                return False
+            is_rewritten = status.size == before.size and content.written_size >= status.size
+            if not is_rewritten:
+                return True
+            verified = self._verified(node, status, value)
+            if not portable.applies_to(value, verified, node.name, status.mtime_us):
+                self._send(node, content, portable.inactive(value, verified, status.mtime_us), status.version)
+            elif verified.md5:  # the bytes are the same
+                self._send(node, content, portable.renewal(before, verified), status.version)
+        return True
 
     def before_rename(self, node: Node, content: Content | None, target: str) -> None:
         """Activate the inactive value of a file if it applies at the path `target`."""
         status = self._client.lookup(node.path)
-        if (value := portable.inactive_value(status)) is None:
+        value = portable.inactive_value(status)
+        if value is None:
             return
         verified = self._verified(node, status, value)
         applies = portable.applies_to(value, verified, paths.basename(target), status.mtime_us)
-        with suppress(NotFound):
-            applies = applies or portable.is_replacement(value, self._client.lookup(target))
-        new = portable.replacement(value, verified) if applies else portable.inactive(value, verified, status.mtime_us)
-        if applies or dict(new.xattrs)[portable.INACTIVE] != portable.encode(value):
-            with self._calls.unrecorded():
-                self._send(node, content, new, status.version)
+        if not applies:
+            with suppress(NotFound):
+                applies = portable.is_replacement(value, self._client.lookup(target))
+        if applies:
+            new = portable.replacement(value, verified)
+        else:
+            new = portable.inactive(value, verified, status.mtime_us)
+            is_unchanged = dict(new.xattrs)[portable.INACTIVE] == portable.encode(value)
+            if is_unchanged:
+                return
+        with self._calls.unrecorded():
+            self._send(node, content, new, status.version)
 
     def _sealed(self, node: Node, content: Content | None) -> FileStatus:
         """Return the current status, after sealing an open tail. A later seal would remove the metadata."""
@@ -128,14 +170,15 @@ class ObjectMetadata:
     def _verified(self, node: Node, status: FileStatus, value: portable.Portable) -> Metadata:
         """Return the part of a value that is valid for the revision in `status`; raise `Conflict` if that is gone."""
         size = status.size if stat.S_ISREG(status.mode) else 0
-        if not 0 < size == value.size:
-            return portable.verify(value, size, bytes)  # it reads nothing
+        if size == 0 or size != value.size:
+            return portable.verify(value, size, bytes)  # it reads nothing in these cases, so any reader will do
         with self._client.open_range(node.path, range(0), retain=True) as file:
             if revision_of(file.status) != revision_of(status):
                 raise Conflict(f"{node.shown_path!r} changed while its S3 metadata was set")
             return portable.verify(value, size, file.read)
 
     def _send(self, node: Node, content: Content | None, new: NewAttributes, revision: int = 0) -> FileStatus:
+        """Set attributes on the masters, and update the cached state. A `revision` is a precondition."""
         status = send_attributes(self._client, self._nodes, node, new, revision)
         node.no_xattrs_s = NEVER
         if content is not None:
@@ -143,7 +186,12 @@ class ObjectMetadata:
         return status
 
 
-def _awaited(status: FileStatus) -> portable.Portable | None:
+def _has_value(status: FileStatus) -> bool:
+    """Return whether a file has S3 metadata, active or not."""
+    return bool(portable.has_metadata(status) or portable.inactive_value(status))
+
+
+def _pending_value(status: FileStatus) -> portable.Portable | None:
     """Return the value that was set on an empty file, and that is judged again when the file has been written."""
     if portable.PENDING in dict(status.xattrs):
         return portable.of_status(status)

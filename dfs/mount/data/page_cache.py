@@ -1,9 +1,13 @@
 """Keeps the kernel's pages of open files in step with the cluster.
 
-`Node.cached_revision` is the revision that the pages have, with this mount's writes on top. `Node.pages_s` is the
-request time of the reply that last confirmed it, which `dfs.mount.cache.freshness` judges. An open or a lock confirms
-the pages or drops them. In between, a background task does so after each event that concerns the file. A lock also
-confirms or updates the size that the kernel has cached.
+Two fields of a node describe its pages:
+
+- `cached_revision` is the revision that the pages have, with this mount's writes on top.
+- `pages_s` is the time of the last request whose reply confirmed that revision. `dfs.mount.cache.freshness` judges
+  whether that is recent enough.
+
+An open or a lock confirms the pages or drops them. In between, `PageFollower` does so in the background, after each
+event that concerns the file. A lock also confirms or updates the size that the kernel has cached.
 """
 
 import time
@@ -35,10 +39,11 @@ log = get_logger(__name__)
 def refresh_pages(content: Content, notify: Callable[[Notification], None] | None, *, may_commit: bool = False) -> bool:
     """Revalidate a file, drop its pages if they are stale, and return whether they are current now.
 
-    Dropping pages waits for running reads, so a request thread passes no `notify`. `may_commit`: if a running or failed
-    commit keeps the file at its old revision, finish it.
+    Dropping pages waits for running reads, so a request thread passes no `notify`, and stale pages then stay. With
+    `may_commit`, a running or failed commit that keeps the file at its old revision is finished.
     """
-    node, asked_s = content.node, time.monotonic()
+    node = content.node
+    asked_s = time.monotonic()
     try:
         revision = content.revalidate()
         if revision == NO_REVISION and may_commit:
@@ -62,20 +67,25 @@ def refresh_size(content: Content, sizes: InodeSizes, notify: Callable[[Notifica
     The GETATTR before a read is not enough, because the kernel discards its reply if a write overtakes it. An update
     waits for running requests, so a request thread passes no `notify`.
     """
-    node, bounds = content.node, content.node.kernel_size
+    node = content.node
+    bounds = node.kernel_size  # the range in which the kernel's size lies
     if bounds.is_exactly(content.size):
         return True
     if notify is None:
         return False
-    high = bounds.high
+    old_high = bounds.high
     with bounds.replacing():
-        bounds.include(size := content.size)
+        size = content.size
+        bounds.include(size)
         notify(k.invalidate_inode(node.id, with_pages=False))  # the kernel discards the replies in flight
         if size:
             sizes.extend(node.id, size)
-        if bounds.take_pending_setattr() or max(high, size) > content.size:
+        # That can only raise the kernel's size. To lower it, the kernel must fetch it again.
+        was_setattr_pending = bounds.take_pending_setattr()
+        if was_setattr_pending or max(old_high, size) > content.size:  # the file may have shrunk meanwhile
             path = content.find_mounted_path()
-            if path is None or not sizes.refetch(paths.to_local(path), node.shown_inode(node.inode)):
+            is_fetched = path is not None and sizes.refetch(paths.to_local(path), node.shown_inode(node.inode))
+            if not is_fetched:
                 bounds.forget()
     return True
 
@@ -86,16 +96,18 @@ def note_direct_write(node: Node) -> None:
     Some kernels drop the written range only before they send the write, so a read can cache the old bytes again.
     """
     if time.monotonic() - node.paged_s < READ_RACE_S:
-        node.cached_revision, node.pages_s = NO_REVISION, NEVER
+        node.cached_revision = NO_REVISION
+        node.pages_s = NEVER
 
 
 class PageFollower:
     """Drops the pages of open files that other clients have changed. Thread-safe."""
 
     def __init__(self, freshness: Freshness, notify: Callable[[Notification], None]) -> None:
-        self._freshness, self._notify = freshness, notify
-        self._threads = ThreadPoolExecutor(FOLLOWERS, "dfs-mount-pages")
-        self._running: set[Content] = set()
+        self._freshness = freshness
+        self._notify = notify
+        self._threads = ThreadPoolExecutor(FOLLOWERS, thread_name_prefix="dfs-mount-pages")
+        self._running: set[Content] = set()  # the files that are queued or being revalidated
 
     def follow(self, contents: Iterable[Content]) -> None:
         """Start revalidating the files whose pages may be stale."""
@@ -110,8 +122,11 @@ class PageFollower:
             self._threads.submit(self._notify, k.invalidate_inode(node.id, with_pages=True))
 
     def _is_due(self, node: Node) -> bool:
-        is_stale = node.is_open and node.has_pages and not self._freshness.is_content_current(node.pages_s, node)
-        return is_stale and time.monotonic() - node.pages_s >= QUIET_S
+        if not (node.is_open and node.has_pages):
+            return False
+        if self._freshness.is_content_current(node.pages_s, node):
+            return False
+        return time.monotonic() - node.pages_s >= QUIET_S
 
     def _refresh(self, content: Content) -> None:
         try:

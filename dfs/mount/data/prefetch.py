@@ -1,7 +1,8 @@
 """With `nocto`, prefetches the statuses, locations and data of the files of a directory that is read in name order.
 
 Two calls fetch a *window*: the statuses and locations of the next files, with their inline data. Small files that share
-a chunk are read together when a program reads the first of them. A prefetched file is used for one open.
+a chunk form a *run*, which is read as a whole when a program reads the first of them. A prefetched file is used for one
+open.
 
 A prefetched status is as valid as any cached one: until this mount or the change feed invalidates it. Locations and
 data belong to a revision, which is immutable. After any error, files are opened and read one at a time.
@@ -45,15 +46,15 @@ log = get_logger(__name__)
 
 @dataclass(slots=True, eq=False)
 class _File:
-    """A prefetched file. `run` is the read that also covers its neighbors, until it has been tried."""
+    """A prefetched file."""
 
     status: FileStatus
-    located: LocatedFile
-    reply: m.LocateManyReply
-    asked_s: float
-    changes: int  # of its directory at that time
-    run: Run | None = None
-    data: bytes = b""
+    located: LocatedFile  # its entry in `reply`
+    reply: m.LocateManyReply  # that located its window
+    asked_s: float  # when its window was requested
+    changes: int  # `Node.changes` of its directory at that time
+    run: Run | None = None  # the read that also covers its neighbors, until it has been tried
+    data: bytes = b""  # its content, once the run has been read
 
 
 @dataclass(slots=True, eq=False)
@@ -62,38 +63,45 @@ class _Directory:
 
     last_name: str = ""  # of the last file that was wanted
     in_order: int = 0  # how many files in a row had ascending names
-    in_order_min: int = 1  # doubles after each window that was not wanted, so that random access wastes few calls
-    window: int = WINDOW_MIN
+    in_order_min: int = 1  # how many it takes to fetch a window
+    window: int = WINDOW_MIN  # the number of entries in the next window
     window_end: str = ""  # the last name that the window covers; a miss before it starts no new one
-    files: dict[str, _File] = field(default_factory=dict)  # by name
+    files: dict[str, _File] = field(default_factory=dict)  # of the window, by name
 
 
 class Prefetcher:
-    """Thread-safe. A race between threads can only waste a prefetch."""
+    """The windows of the directories that were read last. Thread-safe: a race can only waste a prefetch."""
 
     def __init__(self, client: MountClient, nodes: Nodes) -> None:
-        self._client, self._nodes = client, nodes
+        self._client = client
+        self._nodes = nodes
         self._lock = threading.Lock()  # guards the order of `_directories`
         self._directories: OrderedDict[Node, _Directory] = OrderedDict()
 
     def status(self, node: Node) -> FileStatus | None:
         """Return the prefetched status of a file that is being opened, if any, and cache it."""
-        if (file := self._find(node, may_fetch=True)) is None:
+        file = self._find(node, may_fetch=True)
+        if file is None:
             return None
         self._nodes.cache(node, file.status, file.asked_s)
         return file.status
 
     def reader(self, node: Node, *, may_wait: bool) -> DfsFile | None:
-        """Return a reader of the prefetched revision of a file, if any. Unless `may_wait`, send no request, and return
-        a reader only if the data is in memory."""
-        if (file := self._find(node, may_fetch=may_wait)) is None:
+        """Return a reader of the prefetched revision of a file, if any.
+
+        Unless `may_wait`, send no request, and return a reader only if the data is in memory.
+        """
+        file = self._find(node, may_fetch=may_wait)
+        if file is None:
             return None
-        if may_wait and (run := file.run) is not None:
+        run = file.run
+        if may_wait and run is not None:
             self._read_run(node, file.reply, run)
         extents = _extents(file)
         if not may_wait and not all(extent.content for extent in extents):
             return None
-        located = located_in(m.LocateReply(file.status, 0, extents, file.reply.servers, False))
+        reply = m.LocateReply(file.status, first_offset=0, extents=extents, servers=file.reply.servers, has_more=False)
+        located = located_in(reply)
         return self._client.core.download.assume(node.path, file.status, located)
 
     def discard(self, node: Node) -> None:
@@ -105,96 +113,114 @@ class Prefetcher:
         return None if node.parent is None else self._directories.get(node.parent)
 
     def _find(self, node: Node, *, may_fetch: bool) -> _File | None:
-        file = self._valid(node)
-        if may_fetch and (parent := node.parent) is not None:
-            directory = self._use(parent)
-            previous, directory.last_name = directory.last_name, node.name
-            if not previous or node.name < previous:
-                directory.in_order, directory.window_end = 0, ""
-            elif node.name > previous:
-                directory.in_order += 1
-                if file is None and directory.in_order >= directory.in_order_min and node.name > directory.window_end:
-                    self._fetch(parent, directory, previous, node.name)
-                    file = self._valid(node)
+        """Return the prefetched file of a node. With `may_fetch`, record the access, and fetch a window if due."""
+        file = self._valid_file(node)
+        parent = node.parent
+        if not may_fetch or parent is None:
+            return file
+        directory = self._use_directory(parent)
+        previous_name = directory.last_name
+        directory.last_name = node.name
+        if not previous_name or node.name < previous_name:
+            directory.in_order = 0
+            directory.window_end = ""
+        elif node.name > previous_name:
+            directory.in_order += 1
+            is_read_in_order = directory.in_order >= directory.in_order_min
+            if file is None and is_read_in_order and node.name > directory.window_end:
+                self._fetch_window(parent, directory, previous_name, node.name)
+                file = self._valid_file(node)
         return file
 
-    def _use(self, parent: Node) -> _Directory:
+    def _use_directory(self, parent: Node) -> _Directory:
+        """Return the state of a directory, which may be new, and make it the most recently used one."""
         with self._lock:
-            if (directory := self._directories.get(parent)) is None:
-                directory = self._directories[parent] = _Directory()
+            directory = self._directories.get(parent)
+            if directory is None:
+                directory = _Directory()
+                self._directories[parent] = directory
                 if len(self._directories) > DIRECTORIES_MAX:
                     self._directories.popitem(last=False)
             self._directories.move_to_end(parent)
             return directory
 
-    def _valid(self, node: Node) -> _File | None:
+    def _valid_file(self, node: Node) -> _File | None:
         """Return the prefetched file of a node, unless it may have changed since."""
-        parent, directory = node.parent, self._directory_of(node)
-        file = None if directory is None else directory.files.get(node.name)
-        if file is None or parent is None or file.status.inode != node.inode or file.changes != parent.changes:
+        parent = node.parent
+        directory = self._directory_of(node)
+        if parent is None or directory is None:
             return None
-        asked_s, freshness = file.asked_s, self._nodes.freshness
+        file = directory.files.get(node.name)
+        if file is None or file.status.inode != node.inode or file.changes != parent.changes:
+            return None
+        asked_s = file.asked_s
+        freshness = self._nodes.freshness
         if not (freshness.is_latest(asked_s, node) and freshness.is_listed_current(asked_s, node.inode)):
             return None
         if time.monotonic() - asked_s > AGE_MAX_S:
-            self._use(parent).window_end = ""
+            self._use_directory(parent).window_end = ""  # so that this miss can start a new window
             return None
         return file if freshness.is_current(asked_s) else None
 
-    def _fetch(self, parent: Node, directory: _Directory, previous: str, name: str) -> None:
-        """Replace the window of a directory by one that starts at `name`, if that follows `previous` closely."""
-        path, asked_s, changes = parent.cached_path(), time.monotonic(), parent.changes
+    def _fetch_window(self, parent: Node, directory: _Directory, previous_name: str, name: str) -> None:
+        """Replace the window of a directory by one that starts at `name`, if that follows `previous_name` closely."""
+        path = parent.cached_path()
+        asked_s = time.monotonic()
+        changes = parent.changes
         if not path:
             return
         files: dict[str, _File] = {}
-        is_cut = False
+        is_cut_short = False  # by the limit on the inline data of a reply
         try:
-            page = self._client.core.ask(m.ListDirectory(parent.path, previous, directory.window), m.ListDirectoryReply)
-            if any(status.path == name for status in page.entries[: SKIPPED_MAX + 1]):
-                self._nodes.watch_listed(page.entries, asked_s)
-                files = self._locate(path, [one for one in page.entries if one.path >= name], asked_s, changes)
-                is_cut = any(file.reply.has_more for file in files.values())  # by the limit on inline data
-                directory.window_end = max(files) if is_cut else page.entries[-1].path
+            request = m.ListDirectory(parent.path, after=previous_name, limit=directory.window)
+            entries = self._client.core.ask(request, m.ListDirectoryReply).entries  # each `path` is only a name
+            if any(entry.path == name for entry in entries[: SKIPPED_MAX + 1]):
+                self._nodes.watch_listed(entries, asked_s)
+                files = self._locate(path, [entry for entry in entries if entry.path >= name], asked_s, changes)
+                is_cut_short = any(file.reply.has_more for file in files.values())
+                directory.window_end = max(files) if is_cut_short else entries[-1].path
         except DfsError as error:
             log.debug("mount_prefetch_failed", path=path, reason=error.message)
-        if files:
-            directory.window = max(WINDOW_MIN, len(files)) if is_cut else min(2 * directory.window, WINDOW_MAX)
+        if not files:  # require a longer sequence next time, so that random access wastes few calls
+            directory.window = WINDOW_MIN
+            directory.in_order = 0
+            directory.in_order_min *= 2
+        elif is_cut_short:
+            directory.window = max(WINDOW_MIN, len(files))
         else:
-            directory.window, directory.in_order, directory.in_order_min = WINDOW_MIN, 0, 2 * directory.in_order_min
+            directory.window = min(2 * directory.window, WINDOW_MAX)
         directory.files = files
 
     def _locate(self, path: str, entries: list[FileStatus], asked_s: float, changes: int) -> dict[str, _File]:
-        """Locate the listed files of the directory `path`. An empty file is left out, because it may become a log."""
-        wanted = {
-            paths.join(path, status.path): status
-            for status in entries
-            if stat.S_ISREG(status.mode) and status.size and not is_growing(status)
+        """Locate the listed files of the directory `path`, and return them by name.
+
+        An empty file is left out, because it may become a log.
+        """
+        listed = {
+            paths.join(path, entry.path): entry
+            for entry in entries
+            if stat.S_ISREG(entry.mode) and entry.size and not is_growing(entry)
         }
-        if not wanted:
+        if not listed:
             return {}
-        reply = self._client.core.ask(m.LocateFiles(tuple(wanted)), m.LocateManyReply)
-        files, shared, room = {}, [], WINDOW_DATA_SIZE_MAX
+        reply = self._client.core.ask(m.LocateFiles(tuple(listed)), m.LocateManyReply)
+        files: dict[str, _File] = {}
         for located in reply.files:
-            status = wanted[located.path]
-            if located.is_partial or (located.inode, located.version, located.size) != (
-                status.inode,
-                *revision_of(status),
-            ):
+            entry = listed[located.path]
+            is_same_revision = located.inode == entry.inode and (located.version, located.size) == revision_of(entry)
+            if located.is_partial or not is_same_revision:
                 continue  # `path` is outdated, or the file has changed between the two calls
-            files[status.path] = _File(replace(status, path=located.path), located, reply, asked_s, changes)
-            if is_packable(located) and located.size <= min(SHARED_SIZE_MAX, room):
-                room -= located.size
-                shared.append(UnpackItem(located, located.path, Path(status.path)))
-        for run in plan_runs(shared, [chunk.length for chunk in reply.chunks]):
-            for item in run.items if len(run.items) > 1 and not reply.chunks[run.chunk].content else ():
-                files[item.target.name].run = run
+            status = replace(entry, path=located.path)
+            files[entry.path] = _File(status=status, located=located, reply=reply, asked_s=asked_s, changes=changes)
+        _assign_runs(files, reply)
         return files
 
     def _read_run(self, node: Node, reply: m.LocateManyReply, run: Run) -> None:
         """Read the files of a run into memory. It is tried once, because a neighbor's data may be damaged."""
         directory = self._directory_of(node)
-        found = [None if directory is None else directory.files.get(item.target.name) for item in run.items]
-        files = [file for file in found if file is not None and file.run is run]
+        window = {} if directory is None else directory.files
+        candidates = [window.get(item.target.name) for item in run.items]
+        files = [file for file in candidates if file is not None and file.run is run]
         for file in files:
             file.run = None
         with contextlib.suppress(DfsError):
@@ -204,14 +230,49 @@ class Prefetcher:
                 file.data = bytes(data[start : start + file.located.size])
 
 
+def _assign_runs(files: dict[str, _File], reply: m.LocateManyReply) -> None:
+    """Give the small files of a window that share a chunk the run that reads them together."""
+    small_files: list[UnpackItem] = []
+    room = WINDOW_DATA_SIZE_MAX
+    for name, file in files.items():
+        located = file.located
+        if is_packable(located) and located.size <= min(SHARED_SIZE_MAX, room):
+            room -= located.size
+            small_files.append(UnpackItem(located, located.path, Path(name)))
+    for run in plan_runs(small_files, [chunk.length for chunk in reply.chunks]):
+        if len(run.items) > 1 and not reply.chunks[run.chunk].content:  # inline data needs no read
+            for item in run.items:
+                files[item.target.name].run = run
+
+
 def _extents(file: _File) -> tuple[LocatedExtent, ...]:
     """Return the extents of a file. Data that is in memory takes the form of an inline chunk."""
-    found = []
+    if data := file.data:
+        chunk = file.reply.chunks[file.located.extents[0].chunk]
+        inline = LocatedExtent(
+            handle=chunk.handle,
+            chunk_offset=0,
+            length=len(data),
+            chunk_length=len(data),
+            chunk_crc=crc32c(data),
+            token=b"",
+            replicas=(),
+            content=data,
+        )
+        return (inline,)
+    extents = []
     for extent in file.located.extents:
         chunk = file.reply.chunks[extent.chunk]
-        if data := file.data:
-            return (LocatedExtent(chunk.handle, 0, len(data), len(data), crc32c(data), b"", (), data),)
-        place = chunk.handle, extent.offset, extent.length
-        sources = chunk.replicas, chunk.content, chunk.decoders
-        found.append(LocatedExtent(*place, chunk.length, chunk.crc, chunk.token, *sources))
-    return tuple(found)
+        located = LocatedExtent(
+            handle=chunk.handle,
+            chunk_offset=extent.offset,
+            length=extent.length,
+            chunk_length=chunk.length,
+            chunk_crc=chunk.crc,
+            token=chunk.token,
+            replicas=chunk.replicas,
+            content=chunk.content,
+            decoders=chunk.decoders,
+        )
+        extents.append(located)
+    return tuple(extents)

@@ -1,6 +1,8 @@
 """Commits a delayed truncation of a file that another client has changed, by comparing extents.
 
-It serves a file whose edits the masters have dropped or that has too many, and a truncation that is committed again.
+The mount recorded the file's extents when the program emptied it. `extent_comparison` compares them with the current
+ones, and returns a plan that this module carries out. That is needed if the masters have dropped the file's edits, if
+the file has too many edits, and if a truncation is committed a second time.
 """
 
 import itertools
@@ -25,96 +27,127 @@ class TruncationByExtents:
     """Tells the old bytes from those of other clients by comparing the file's extents with the recorded ones."""
 
     def __init__(self, core: Core, late: LateTruncation, steps: Steps) -> None:
-        self._core, self._late, self._steps = core, late, steps
-        history = late.history
-        self._old = history.emptied if history.truncated is None else None  # the bytes that are still to be removed
+        self._core = core
+        self._late = late
+        self._steps = steps
+        is_committed = late.history.truncated is not None
+        self._old = None if is_committed else late.history.emptied  # the bytes that are still to be removed
 
     def commit(self, now: FileStatus) -> Truncated:
         """Apply the truncation to a file whose current status is `now`."""
         if self._old is None:
             return Truncated(now)
-        status, has_parts = self._compare_and_commit(self._old, resolve)
-        return Truncated(status, has_parts and self._late.is_complete)
+        status, has_sent_parts = self._compare_and_commit(self._old, resolve)
+        return Truncated(status, is_complete=has_sent_parts and self._late.is_complete)
 
     def repeat(self, copied: Layout) -> Truncated:
         """Put the data in front of the appends that an earlier commit of the truncation has `copied`."""
-        status, has_parts = self._compare_and_commit(copied, resolve_again)
-        if not has_parts:
+        status, has_sent_parts = self._compare_and_commit(copied, resolve_again)
+        if not has_sent_parts:
             self.save_overwritten()
-        return Truncated(status, has_parts and self._late.is_complete)
+        return Truncated(status, is_complete=has_sent_parts and self._late.is_complete)
 
     def save_overwritten(self, committed: Sequence[Range] = ()) -> None:
         """Store the bytes that the remaining writes replace in the trash, at their offsets, unless all are zeros."""
-        file, old = self._core.download.open(self._late.path), DirtyRanges(0)
-        parts = (part for part in uncommitted(self._late.ranges, committed) if not part.is_zero)
-        spans = [(part.offset, part.length) for part in parts if part.offset < file.status.size]
+        file = self._core.download.open(self._late.path)
+        spans = [
+            (part.offset, part.length)
+            for part in uncommitted(self._late.ranges, committed)
+            if not part.is_zero and part.offset < file.status.size
+        ]
+        overwritten = DirtyRanges(size=0)
         for (offset, _), data in zip(spans, file.read_ranges(spans), strict=True):
-            if data.count(0) < len(data):
-                old.write(offset, memoryview(data))
-        if old.written and file.status.link_count:
-            saved = self._steps.store_in_trash(file.status.path, "overwritten", file.status, old, self._late.chunk_size)
-            log.warning("mount_bytes_overwritten", path=file.status.path, saved_as=saved)
+            is_all_zeros = data.count(0) == len(data)
+            if not is_all_zeros:
+                overwritten.write(offset, memoryview(data))
+        status = file.status
+        if overwritten.written and status.link_count:
+            saved = self._steps.store_in_trash(status.path, "overwritten", status, overwritten, self._late.chunk_size)
+            log.warning("mount_bytes_overwritten", path=status.path, saved_as=saved)
 
     def _compare_and_commit(
-        self, emptied: Layout, resolver: Callable[[Layout, Layout], Replace | Erase]
+        self, recorded: Layout, make_plan: Callable[[Layout, Layout], Replace | Erase]
     ) -> tuple[FileStatus, bool]:
-        """Return the new status, and whether the parts were committed too."""
-        core, late, steps = self._core, self._late, self._steps
-        size = sum(part.length for part in late.parts)
+        """Plan the truncation from the `recorded` and the current extents, and carry it out. Retry after a conflict.
+
+        Return the new status, and whether the parts were committed too.
+        """
         for _ in range(CONFLICTS_MAX):
             try:
-                now = traced_layout(core, late.path, emptied)
-                steps.refresh()
-                if isinstance(plan := resolver(emptied, now), Erase):
-                    with steps.unrecorded():
-                        status = punch_holes(core, late.path, now.status, plan)
-                        return (steps.truncate(status, plan.size) if status.size > plan.size else status), False
-                moved = read_parts(core, late.path, now.status, plan.appended, size, late.chunk_size)
-                return steps.replace(now.status, itertools.chain(late.parts, moved)), True
+                now = _traced_layout(self._core, self._late.path, recorded)
+                self._steps.refresh()  # it raises if the changes are superseded or lost
+                plan = make_plan(recorded, now)
+                if isinstance(plan, Erase):
+                    return self._erase(now.status, plan), False
+                return self._replace(now.status, plan), True
             except errors.Conflict:
-                steps.refresh()
-        raise errors.Conflict(f"{emptied.status.path!r} changes too often to be truncated")
+                self._steps.refresh()
+        raise errors.Conflict(f"{recorded.status.path!r} changes too often to be truncated")
 
+    def _erase(self, status: FileStatus, plan: Erase) -> FileStatus:
+        """Remove the old bytes from the revision of `status`; raise `Conflict` if the file has another revision."""
+        with self._steps.unrecorded():  # a successor derives its own calls from what is left of the old bytes
+            for offset, length in plan.holes:
+                message = m.WriteRange(
+                    call=NO_CALL,
+                    path=self._late.path,
+                    offset=offset,
+                    chunks=(),
+                    extents=(NewExtent(HOLE_NUMBER, offset=0, length=length),),
+                    version=status.version,
+                )
+                status = self._core.upload.commit(message, (), m.StatReply).status
+            if status.size > plan.size:
+                status = self._steps.truncate(status, plan.size)
+        return status
 
-def traced_layout(core: Core, path: str, old: Layout) -> Layout:
-    """Return all extents of a file, without an open tail. Those that compaction has copied from the chunks of `old` are
-    reported as ranges of these chunks."""
-    now = layout_of(*core.download.extents(path, with_tail=False))
-    origins = tuple({extent.handle for extent in old.extents if extent.handle})
-    return Layout(now.status, tuple(_traced(core, now.extents, origins)))
+    def _replace(self, status: FileStatus, plan: Replace) -> FileStatus:
+        """Replace the revision of `status` with the parts, followed by a copy of the other clients' appends."""
+        parts_end = sum(part.length for part in self._late.parts)
+        appended_parts = self._read_parts(status, plan.appended, new_offset=parts_end)
+        return self._steps.replace(status, itertools.chain(self._late.parts, appended_parts))
 
-
-def _traced(core: Core, extents: tuple[Extent, ...], origins: tuple[bytes, ...]) -> Iterator[Extent]:
-    for start in range(0, len(extents), m.TRACED_EXTENTS_MAX):
-        asked = extents[start : start + m.TRACED_EXTENTS_MAX]
-        try:
-            yield from map(Extent._make, core.ask(m.TraceExtents(asked, origins), m.TracedExtents).extents)
-        except errors.LimitExceeded:
-            if len(asked) == 1:
-                yield from asked
-            else:
-                yield from _traced(core, asked[: len(asked) // 2], origins)
-                yield from _traced(core, asked[len(asked) // 2 :], origins)
+    def _read_parts(self, status: FileStatus, source: Range, new_offset: int) -> Iterator[Part]:
+        """Yield a range of the revision of `status` as parts of up to one chunk, moved to start at `new_offset`."""
+        file = self._core.download.open(self._late.path)
+        if file.version != status.version:
+            raise errors.Conflict(f"{status.path!r} changed while it was being truncated")
+        old_offset, length = source
+        chunk_size = self._late.chunk_size
+        for position in range(0, length, chunk_size):
+            data = file.read_at(old_offset + position, min(chunk_size, length - position))
+            yield Part(new_offset + position, len(data), memoryview(data))
 
 
 def has_only_grown(core: Core, path: str, old: Layout) -> bool:
     """Return whether the extents show nothing but appends to `old`."""
-    return not isinstance(resolve(old, traced_layout(core, path, old)), Erase)
+    plan = resolve(old, _traced_layout(core, path, old))
+    return isinstance(plan, Replace)
 
 
-def punch_holes(core: Core, path: str, status: FileStatus, plan: Erase) -> FileStatus:
-    """Punch the holes of `plan` into the revision of `status`; raise `Conflict` if the file has another one."""
-    for offset, length in plan.holes:
-        message = m.WriteRange(NO_CALL, path, offset, (), (NewExtent(HOLE_NUMBER, 0, length),), status.version)
-        status = core.upload.commit(message, (), m.StatReply).status
-    return status
+def _traced_layout(core: Core, path: str, old: Layout) -> Layout:
+    """Return the current extents of a file, without an open tail, in a form that can be compared with `old`.
+
+    Extents that compaction has copied from the chunks of `old` are reported as ranges of those chunks.
+    """
+    status, located = core.download.extents(path, with_tail=False)
+    now = layout_of(status, located)
+    origins = tuple({extent.handle for extent in old.extents if not extent.is_hole})
+    return Layout(status, tuple(_trace(core, now.extents, origins)))
 
 
-def read_parts(core: Core, path: str, status: FileStatus, source: Range, offset: int, size_max: int) -> Iterator[Part]:
-    """Yield a range of the revision of `status` as parts of up to `size_max` bytes that start at `offset`."""
-    file, (start, length) = core.download.open(path), source
-    if file.version != status.version:
-        raise errors.Conflict(f"{status.path!r} changed while it was being truncated")
-    for done in range(0, length, size_max):
-        data = file.read_at(start + done, min(size_max, length - done))
-        yield Part(offset + done, len(data), memoryview(data))
+def _trace(core: Core, extents: tuple[Extent, ...], origins: tuple[bytes, ...]) -> Iterator[Extent]:
+    """Ask the masters to trace extents back to the chunks `origins`. Halve a request that exceeds their limits."""
+    for start in range(0, len(extents), m.TRACED_EXTENTS_MAX):
+        batch = extents[start : start + m.TRACED_EXTENTS_MAX]
+        try:
+            reply = core.ask(m.TraceExtents(batch, origins), m.TracedExtents)
+        except errors.LimitExceeded:
+            if len(batch) == 1:
+                yield from batch
+            else:
+                middle = len(batch) // 2
+                yield from _trace(core, batch[:middle], origins)
+                yield from _trace(core, batch[middle:], origins)
+        else:
+            yield from map(Extent._make, reply.extents)

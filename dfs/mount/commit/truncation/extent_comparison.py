@@ -5,7 +5,7 @@ since. Chunks are immutable, so comparing two extent lists tells the two apart. 
 meanwhile must first be traced back to their old chunks (`TraceExtents`).
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from dfs.mount.buffers.dirty_ranges import Range
@@ -13,7 +13,7 @@ from dfs.mount.layout import Extent, Layout
 
 
 class Replace(NamedTuple):
-    """Replace the whole content, and keep `appended` after the new data."""
+    """Replace the whole content, and keep the range `appended`, which other clients have added, after the new data."""
 
     appended: Range
 
@@ -25,62 +25,102 @@ class Erase(NamedTuple):
     size: int
 
 
+class _Placed(NamedTuple):
+    """An extent with its start and end in the file."""
+
+    start: int
+    end: int
+    extent: Extent
+
+
+class _Unchanged(NamedTuple):
+    """A range that two revisions map to the same bytes of a chunk, or both to a hole."""
+
+    offset: int
+    length: int
+    is_hole: bool
+
+
 def resolve(old: Layout, now: Layout) -> Replace | Erase:
     """Return how to apply a truncation of `old` to a file that has since become `now`."""
-    old_size, size = old.status.size, now.status.size
-    is_repacked = (size, now.status.ctime_us) == (old_size, old.status.ctime_us)
+    old_size = old.status.size
+    size = now.status.size
+    is_repacked = size == old_size and now.status.ctime_us == old.status.ctime_us
     if now.status.version == old.status.version or is_repacked:
-        return Replace((size, 0))
-    common = list(_common(old, now))
-    if old_size and sum(length for (_, length), _ in common) == old_size:
-        if size == old_size:  # rewritten with a copy that shares the chunks
-            return Erase([], size)
-        if not any(start <= old_size < end and not extent.handle for start, end, extent in _placed(now)):
-            return Replace((old_size, size - old_size))
-    holes = _merged([span for span, is_hole in common if not is_hole])
-    if holes and size == old_size:
-        start, length = _merged([span for span, _ in common])[-1]
-        if start + length == size and holes[-1][0] >= start:  # nothing was written after `start`
-            return Erase([hole for hole in holes if hole[0] < start], start)
-    return Erase(holes, size)
+        return Replace(appended=(size, 0))
+
+    unchanged = list(_unchanged_ranges(old, now))
+    has_all_old_bytes = old_size > 0 and sum(span.length for span in unchanged) == old_size
+    if has_all_old_bytes:
+        if size == old_size:  # another client has rewritten the file with a copy that shares the chunks
+            return Erase(holes=[], size=size)
+        if not _has_hole_at(now, old_size):  # an append leaves no hole, unlike a write beyond the end
+            return Replace(appended=(old_size, size - old_size))
+
+    old_data = _merged(span for span in unchanged if not span.is_hole)
+    if old_data and size == old_size:
+        # Old bytes at the end of the file are cut off, so that they leave no zeros behind.
+        suffix_start, suffix_length = _merged(unchanged)[-1]
+        last_data_start, _ = old_data[-1]
+        if suffix_start + suffix_length == size and last_data_start >= suffix_start:
+            holes = [(offset, length) for offset, length in old_data if offset < suffix_start]
+            return Erase(holes=holes, size=suffix_start)
+    return Erase(holes=old_data, size=size)
 
 
 def resolve_again(copied: Layout, now: Layout) -> Replace | Erase:
     """Return how to repeat a truncation whose result `copied` consists of appends. No byte is left to remove."""
     size = now.status.size
-    return Replace((0, size)) if isinstance(resolve(copied, now), Replace) else Erase([], size)
+    if isinstance(resolve(copied, now), Replace):  # the file still consists of appends
+        return Replace(appended=(0, size))
+    return Erase(holes=[], size=size)
 
 
-def _placed(layout: Layout) -> Iterator[tuple[int, int, Extent]]:
-    """Yield each extent with its start and end in the file."""
+def _placed(layout: Layout) -> Iterator[_Placed]:
     start = 0
     for extent in layout.extents:
-        yield start, start + extent.length, extent
+        yield _Placed(start, start + extent.length, extent)
         start += extent.length
 
 
-def _common(old: Layout, now: Layout) -> Iterator[tuple[Range, bool]]:
-    """Yield the ranges that both revisions map to the same storage, and whether each is a hole."""
-    olds, nows = _placed(old), _placed(now)
-    left, right = next(olds, None), next(nows, None)
-    while left is not None and right is not None:
-        (old_start, old_end, before), (now_start, now_end, after) = left, right
-        start, end = max(old_start, now_start), min(old_end, now_end)
-        is_aligned = before.chunk_offset - old_start == after.chunk_offset - now_start
-        if before.handle == after.handle and (is_aligned or not before.handle):
-            yield (start, end - start), not before.handle
-        if old_end == end:
-            left = next(olds, None)
-        if now_end == end:
-            right = next(nows, None)
+def _has_hole_at(layout: Layout, offset: int) -> bool:
+    return any(start <= offset < end and extent.is_hole for start, end, extent in _placed(layout))
 
 
-def _merged(ranges: list[Range]) -> list[Range]:
-    """Join adjacent ranges of a sorted list."""
+def _unchanged_ranges(old: Layout, now: Layout) -> Iterator[_Unchanged]:
+    """Walk through the extents of both revisions in step, and yield each overlap that has the same storage."""
+    old_extents = _placed(old)
+    new_extents = _placed(now)
+    before = next(old_extents, None)
+    after = next(new_extents, None)
+    while before is not None and after is not None:
+        start = max(before.start, after.start)
+        end = min(before.end, after.end)
+        if _has_same_storage(before, after):
+            yield _Unchanged(start, end - start, is_hole=before.extent.is_hole)
+        if before.end == end:
+            before = next(old_extents, None)
+        if after.end == end:
+            after = next(new_extents, None)
+
+
+def _has_same_storage(before: _Placed, after: _Placed) -> bool:
+    """Return whether two extents are both holes, or map each offset of the file to the same byte of one chunk."""
+    if before.extent.handle != after.extent.handle:
+        return False
+    if before.extent.is_hole:
+        return True
+    return before.extent.chunk_offset - before.start == after.extent.chunk_offset - after.start
+
+
+def _merged(spans: Iterable[_Unchanged]) -> list[Range]:
+    """Return the ranges of ordered spans, with adjacent ones joined."""
     merged: list[Range] = []
-    for start, length in ranges:
-        if merged and sum(merged[-1]) == start:
-            merged[-1] = merged[-1][0], merged[-1][1] + length
-        else:
-            merged.append((start, length))
+    for span in spans:
+        if merged:
+            last_offset, last_length = merged[-1]
+            if last_offset + last_length == span.offset:
+                merged[-1] = (last_offset, last_length + span.length)
+                continue
+        merged.append((span.offset, span.length))
     return merged

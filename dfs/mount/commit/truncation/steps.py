@@ -1,7 +1,4 @@
-"""A late truncation: a delayed truncation to size 0 of a file that another client has changed since.
-
-`by_edits` commits it, or `by_extents` if the masters cannot merge it.
-"""
+"""The input and the result of the commit of a late truncation, which the package's docstring defines. No I/O."""
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
@@ -13,24 +10,30 @@ from dfs.net.parts import FileStatus
 
 
 class LateTruncation(NamedTuple):
-    """`parts` are the data to commit with the truncation. `is_complete`: they are all of `ranges`."""
+    """The uncommitted changes of a file that a program has emptied, and that another client has changed since."""
 
     path: str
     chunk_size: int
-    ranges: DirtyRanges
+    ranges: DirtyRanges  # what the program has written since it emptied the file
     history: History
-    parts: list[Part]
-    is_complete: bool
+    parts: list[Part]  # the data to commit in the same call as the truncation
+    is_complete: bool  # `parts` are all of `ranges`
 
 
 class Steps(NamedTuple):
-    """The calls of the running commit. `replace` and `truncate` raise `Conflict` unless the given status is current."""
+    """The operations of the running commit that a truncation can use. The first four return the file's new status."""
 
-    refresh: Callable[[], FileStatus]  # raises if the changes are superseded or lost
-    merge: Callable[[FileStatus, int], FileStatus]  # sends the parts with a `CommitFile.emptied_version`
+    # Look the file up. Raise if the changes are superseded or lost.
+    refresh: Callable[[], FileStatus]
+    # Given the current status and the emptied revision, send the parts with `CommitFile.emptied_version`.
+    merge: Callable[[FileStatus, int], FileStatus]
+    # Replace the content with the given parts. Raise `Conflict` unless the given status is current.
     replace: Callable[[FileStatus, Iterable[Part]], FileStatus]
+    # Truncate the file to the given size. Raise `Conflict` unless the given status is current.
     truncate: Callable[[FileStatus, int], FileStatus]
+    # `Committer.store_in_trash`.
     store_in_trash: Callable[[str, str, FileStatus, DirtyRanges, int], str]
+    # Return a context in which calls bypass the call journal.
     unrecorded: Callable[[], AbstractContextManager[None]]
 
 
@@ -39,4 +42,4 @@ class Truncated(NamedTuple):
 
     status: FileStatus
     is_complete: bool = False
-    replayed: Sequence[Range] = ()
+    replayed: Sequence[Range] = ()  # the ranges that an earlier attempt has written
