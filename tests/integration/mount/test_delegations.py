@@ -260,7 +260,7 @@ def test_an_unlock_during_an_uncertain_acquisition_is_not_lost(
     there.cut_off()
     assert there.lock(owner=8) == errno.ETIMEDOUT
     assert there.unlock() == 0
-    monkeypatch.setattr(holder, "_is_wanted", lambda _key: False)
+    monkeypatch.setattr(holder, "_can_delegate", lambda _key: False)
     there.is_cut_off = False
     there.client.lock_holder._send_owed()
     assert here.lock() == 0
