@@ -17,8 +17,9 @@ from dfs.cli.context import Cli
 from dfs.cli.group import command, json_option, pass_cli
 lazy from dfs.cli.main import main
 lazy from dfs.errors import DfsError
-lazy from dfs.mount import device, earlier_mounts
-lazy from dfs.mount.daemon import check_mount_point, in_background, serve
+lazy from dfs.mount import control, device, earlier_mounts
+lazy from dfs.mount.background import in_background
+lazy from dfs.mount.daemon import check_mount_point, serve
 lazy from dfs.mount.options import (
     DEFAULT_LABEL,
     MountOptions,
@@ -81,12 +82,12 @@ def mount_command(
         _show(device.mounts(), as_json=cli.wants_json(as_json))
         return
     if is_restart:
-        output.message(f"{output.display(str(mount_point))} is served by dfs {device.restart(mount_point)}")
+        output.message(f"{output.display(str(mount_point))} is served by dfs {control.restart(mount_point)}")
         return
     defaults = MountOptions(timeout_s=cli.timeout_s, is_hard=False) if cli.timeout_s else MountOptions()
     chosen = parse_options(",".join(options), defaults)
     if chosen.is_remount:
-        device.remount(mount_point, chosen, is_fake=is_fake)
+        control.remount(mount_point, chosen, is_fake=is_fake)
         if ignored := not_remountable(",".join(options)):
             _warn(f"remount does not apply {', '.join(ignored)}; to change that, unmount and mount again")
         return
@@ -168,9 +169,9 @@ def umount_command(_cli: Cli, mount_point: Path, lazy: bool, force: bool) -> Non
     os.chdir("/")  # this process must not keep the mount busy
     warn = partial(_warn, name="umount")
     if force:
-        device.force_unmount(resolved)
+        control.force_unmount(resolved)
     else:
-        device.unmount(resolved, is_lazy=lazy, warn=warn)
+        control.unmount(resolved, is_lazy=lazy, warn=warn)
     for warning in () if lazy and not force else earlier_mounts.retry():
         warn(warning)
 

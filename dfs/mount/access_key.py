@@ -15,15 +15,16 @@ from dfs.net.parts import FileStatus, NewAttributes
 def options_for(key: KeyRecord, path: str, options: MountOptions) -> MountOptions:
     """Return the options for mounting a path with a key; raise `AccessDenied` unless it may read and list there.
 
-    The mount of an ancestor stays writable, because a grant that is added below it may be.
+    A mount that the key cannot write to is read-only. If the path is an ancestor of the key's grants, the mount stays
+    writable, because a grant that is added below it may be.
     """
     root = key.grants.root_of(path)
     rights = key.grants.rights if root is None else key.grants.rights_within(root)
     if missing := (KeyRights.READ | KeyRights.LIST) & ~rights:
         names = " and ".join(KeyRights(missing).names)
         raise AccessDenied(f"a mount needs the rights read and list, but access key {key.name!r} lacks {names}")
-    is_read_only = options.is_read_only or not (rights & KeyRights.APPEND or key.grants.is_ancestor(path))
-    return replace(unshared(options), is_read_only=is_read_only)
+    may_write = bool(rights & KeyRights.APPEND) or key.grants.is_ancestor(path)
+    return replace(unshared(options), is_read_only=options.is_read_only or not may_write)
 
 
 def unshared(options: MountOptions) -> MountOptions:
@@ -33,20 +34,24 @@ def unshared(options: MountOptions) -> MountOptions:
 
 @dataclass(frozen=True, slots=True)
 class OwnerMap:
-    """Translates owners between the cluster and the kernel, which checks permissions. The default changes nothing.
+    """Translates owners between the cluster and the kernel. The default changes nothing.
 
-    A key with an owner creates all entries as that user, so that owner is shown as the user who mounted. Its other
-    groups are shown as that user's primary group, unless the local account has them too: the kernel would otherwise
-    deny their permissions. That GID then stands for several groups, and never moves an entry from one to another.
+    The kernel checks permissions against the IDs of the *local user*, who has mounted. Entries that the key may use
+    must therefore appear to be that user's, whichever IDs the cluster has stored.
+
+    A key with an owner creates all entries as that owner, whose UID and GID are shown as those of the local user. The
+    owner's supplementary groups are shown as the local user's primary group, unless the local account has them too:
+    the kernel would otherwise deny their permissions. That GID then stands for several stored groups, so setting it
+    never moves an entry from one of them to another.
 
     A key without an owner creates entries as the local user on a mount, and as the owner of their directory elsewhere.
     The directories of its grants, and the entries of their owners, are then shown as the local user's.
 
-    This is part of the handover state.
+    This is part of the handover state, so its fields must not change.
     """
 
-    local: tuple[int, int] = (0, 0)  # UID and GID of the user who mounted
-    owner: tuple[int, int] | None = None  # of the key
+    local: tuple[int, int] = (0, 0)  # UID and GID of the local user
+    owner: tuple[int, int] | None = None  # UID and GID of the key's owner
     directory_inode: int = 0  # of the key's own directory, if the key has no owner
     directory_uid: int = 0  # its owner
     more_inodes: frozenset[int] = frozenset()  # the same for its other grants
@@ -56,46 +61,82 @@ class OwnerMap:
 
     @staticmethod
     def maps_directories(key: KeyRecord) -> bool:
+        """Return whether the directories of the key's grants are to be shown as the local user's."""
         return key.owner is None and os.getuid() != 0  # root passes the permission checks anyway
 
     @classmethod
     def for_key(cls, key: KeyRecord, directories: Sequence[FileStatus]) -> OwnerMap:
-        """`directories` are those of the key's grants if it `maps_directories`, and otherwise none."""
-        local = os.getuid(), os.getgid()
+        """Return the map for this process's user.
+
+        `directories` are those of the key's grants if it `maps_directories`, and otherwise none.
+        """
+        local_uid = os.getuid()
+        local_gid = os.getgid()
         if directories:
             first, *more = directories
-            inodes, uids = frozenset(it.inode for it in more), frozenset(it.uid for it in more)
-            return cls(local, None, first.inode, first.uid, inodes, uids)
-        groups = key.grants.groups - {key.owner[1]} if key.owner and local[0] else frozenset()
-        return cls(local, key.owner, groups=groups, mapped_groups=groups - (set(os.getgroups()) - {local[1]}))
+            return cls(
+                local=(local_uid, local_gid),
+                directory_inode=first.inode,
+                directory_uid=first.uid,
+                more_inodes=frozenset(directory.inode for directory in more),
+                more_uids=frozenset(directory.uid for directory in more),
+            )
+        groups: frozenset[int] = frozenset()
+        if key.owner is not None and local_uid != 0:
+            _, owner_gid = key.owner
+            groups = key.grants.groups - {owner_gid}
+        local_groups = set(os.getgroups()) - {local_gid}
+        return cls(local=(local_uid, local_gid), owner=key.owner, groups=groups, mapped_groups=groups - local_groups)
 
     def shown(self, status: FileStatus) -> tuple[int, int]:
         """Return the UID and GID that stat(2) reports for an entry."""
-        uid, gid = status.uid, status.gid
+        uid = status.uid
+        gid = status.gid
         if self.owner is None:
-            if status.inode == self.directory_inode != 0 or status.inode in self.more_inodes:
+            is_own_directory = self.directory_inode != 0 and status.inode == self.directory_inode
+            if is_own_directory or status.inode in self.more_inodes:
                 return self.local
-            return self.local[0] if uid and (uid == self.directory_uid or uid in self.more_uids) else uid, gid
-        is_own_group = gid == self.owner[1] or gid in self.mapped_groups
-        return self.local[0] if uid == self.owner[0] else uid, self.local[1] if is_own_group else gid
+            if uid != 0 and (uid == self.directory_uid or uid in self.more_uids):
+                uid, _ = self.local
+            return uid, gid
+        local_uid, local_gid = self.local
+        owner_uid, owner_gid = self.owner
+        if uid == owner_uid:
+            uid = local_uid
+        if gid == owner_gid or gid in self.mapped_groups:
+            gid = local_gid
+        return uid, gid
 
     def stored(self, uid: int, gid: int, current_gid: Callable[[], int]) -> tuple[int, int]:
-        """Return the UID and GID to store for the arguments of chown(2)."""
+        """Return the UID and GID to store for the arguments of chown(2). `current_gid` is as for `kept_group`."""
         if self.owner is None:
             return uid, gid
-        if gid == self.local[1]:
+        local_uid, local_gid = self.local
+        owner_uid, owner_gid = self.owner
+        if uid == local_uid:
+            uid = owner_uid
+        if gid == local_gid:
             kept = self.kept_group(gid, current_gid)
-            gid = self.owner[1] if kept is None else kept
-        return self.owner[0] if uid == self.local[0] else uid, gid
+            gid = owner_gid if kept is None else kept
+        return uid, gid
 
     def kept_group(self, gid: int, current_gid: Callable[[], int]) -> int | None:
-        """Return the stored group of an entry, or of a new entry's directory, if a caller's `gid` may stand for it."""
-        is_ambiguous = gid == self.local[1] and self.mapped_groups
-        return found if is_ambiguous and (found := current_gid()) in self.groups else None
+        """Return the stored group of an entry if the `gid` that a program has given may stand for it, or else None.
+
+        `current_gid` returns the stored group of the entry, or of a new entry's directory. It is called only if needed.
+        """
+        _, local_gid = self.local
+        if gid != local_gid or not self.mapped_groups:
+            return None
+        stored_gid = current_gid()
+        return stored_gid if stored_gid in self.groups else None
 
     def gives_away(self, new: NewAttributes) -> bool:
         """Return whether `new` names another owner than that of the key."""
-        return self.owner is not None and (new.uid not in (None, self.owner[0]) or new.gid not in (None, self.owner[1]))
+        if self.owner is None:
+            return False
+        owner_uid, owner_gid = self.owner
+        return new.uid not in (None, owner_uid) or new.gid not in (None, owner_gid)
 
 
 def pinned(access: ClusterAccess, key_id: bytes = b"") -> ClusterAccess:

@@ -1,4 +1,9 @@
-"""What `dfs mount` and `dfs umount` do about the saved changes of earlier mounts, which dfs.mount.unsent sends."""
+"""What `dfs mount` and `dfs umount` do about the changes that earlier mounts have left unsent.
+
+Each such mount has a directory with its saved state (dfs.mount.handover.saved). A *sender* is the process that retries
+the changes in one directory (dfs.mount.unsent). `dfs mount` starts the senders that are missing, and both commands ask
+the running ones to retry at once. They wait briefly, and then warn of whatever still needs the user's attention.
+"""
 
 import subprocess
 import time
@@ -8,7 +13,7 @@ from typing import Final, NamedTuple
 
 from dfs.errors import DfsError
 from dfs.mount.handover.saved import SavedState, copies_directory, has_copies, reports, saved_directories
-from dfs.mount.supervisor import Held, python
+from dfs.mount.supervisor import REASON_SIZE_MAX, python
 from dfs.runtime.log import get_logger
 from dfs.system import presence
 lazy from dfs.mount.task import Task
@@ -21,8 +26,10 @@ log = get_logger(__name__)
 
 
 class _Status(NamedTuple):
+    """What is known about the changes in one directory."""
+
     text: str  # for the warning, if the changes are still there
-    is_awaited: bool = False
+    is_awaited: bool = False  # a sender may store them soon
 
 
 _UNSAVED: Final = _Status(
@@ -34,24 +41,31 @@ _UNSAVED: Final = _Status(
 
 def resume(task: Task) -> Iterator[str]:
     """Have the saved changes for a new mount's cluster sent, and wait briefly. Yield warnings about the rest."""
-    return _wait_for({one: status for one in saved_directories() if (status := _start_sender(one, task))})
+    statuses = {}
+    for directory in saved_directories():
+        if (status := _start_sender(directory, task)) is not None:
+            statuses[directory] = status
+    return _wait_and_warn(statuses)
 
 
 def retry() -> Iterator[str]:
     """Have the running senders retry, and wait briefly. Yield warnings about the changes that are not stored."""
-    return _wait_for({one: _wake_sender(one) for one in saved_directories()})
+    return _wait_and_warn({directory: _wake_sender(directory) for directory in saved_directories()})
 
 
 def sender_log(task: Task, directory: Path) -> Path:
+    """Return the log file of the sender for a saved directory, whose mount had `task`."""
     return task.log_file or directory.parent / "sender.log"
 
 
-def _wait_for(statuses: dict[Path, _Status]) -> Iterator[str]:
-    awaited, until_s = {one for one, status in statuses.items() if status.is_awaited}, time.monotonic() + WAIT_S
-    while awaited.intersection(saved_directories()) and time.monotonic() < until_s:
+def _wait_and_warn(statuses: dict[Path, _Status]) -> Iterator[str]:
+    awaited = {directory for directory, status in statuses.items() if status.is_awaited}
+    deadline_s = time.monotonic() + WAIT_S
+    while awaited.intersection(saved_directories()) and time.monotonic() < deadline_s:
         time.sleep(POLL_S)
-    for directory in filter(statuses.__contains__, saved_directories()):
-        yield f"{str(directory)!r} has unsent changes of an earlier mount: {statuses[directory].text}"
+    for directory in saved_directories():
+        if directory in statuses:
+            yield f"{str(directory)!r} has unsent changes of an earlier mount: {statuses[directory].text}"
     for report in reports():
         yield (
             f"some changes of an earlier mount were not applied; {str(report)!r} lists them and the location of their "
@@ -65,10 +79,12 @@ def _wait_for(statuses: dict[Path, _Status]) -> Iterator[str]:
 
 
 def _task_of(saved: SavedState) -> Task:
-    return Task.from_text(saved.task())[0]
+    task, _ = Task.from_text(saved.task())
+    return task
 
 
 def _wake_sender(directory: Path) -> _Status:
+    """Ask the sender for a directory to retry now, if one is running."""
     try:
         with SavedState(directory) as saved:
             saved.touch()
@@ -87,20 +103,23 @@ def _start_sender(directory: Path, task: Task) -> _Status | None:
         with SavedState(directory) as saved:
             if not saved.has_state:
                 return _wake_sender(directory)
-            access = (earlier := _task_of(saved)).access
-            if access.cluster != task.access.cluster:
+            earlier = _task_of(saved)
+            if earlier.access.cluster != task.access.cluster:
                 return None
-            if set(access.masters).isdisjoint(task.access.masters):
-                return _Status(f"they are for the masters {', '.join(access.masters)}")
-            saved.touch()
-        command = [*python("dfs.mount.unsent"), str(directory), task.to_text(Held(-1))]
-        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=False)  # noqa: S603 - this program
-        if not done.returncode:
-            text = "this mount does not show or sync them until they are stored"
-            return _Status(f"{text}; see {str(sender_log(earlier, directory))!r}", is_awaited=True)
-        reason = done.stderr.decode(errors="replace").strip()[-500:]
+            if set(earlier.access.masters).isdisjoint(task.access.masters):
+                return _Status(f"they are for the masters {', '.join(earlier.access.masters)}")
+            saved.touch()  # in case a sender is running; the new one then exits
+        command = [*python("dfs.mount.unsent"), str(directory), task.to_text_without_descriptors()]
+        sender = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=False)  # noqa: S603 - this program
     except _UNREADABLE as error:
-        reason = str(error)
-    if presence.exists(directory):
+        return _not_resumed(directory, str(error))
+    if sender.returncode:
+        return _not_resumed(directory, sender.stderr.decode(errors="replace").strip()[-REASON_SIZE_MAX:])
+    text = f"this mount does not show or sync them until they are stored; see {str(sender_log(earlier, directory))!r}"
+    return _Status(text, is_awaited=True)
+
+
+def _not_resumed(directory: Path, reason: str) -> _Status:
+    if presence.exists(directory):  # otherwise a running sender has just finished
         log.error("mount_changes_not_resumed", directory=directory, reason=reason)
     return _Status(reason)

@@ -1,8 +1,11 @@
 """A hosted mount: one that outlives its supervisor and its daemon, because other processes hold its descriptors too.
 
-Any process that has the descriptors can take over. SIGTERM commits what it can and saves the handover state, but does
-not unmount. One of the descriptors locks the directory of that saved state, so it is sent only once the memory from
-which it was copied is gone, as after a reboot. No change is therefore applied both from the memory and from the disk.
+The CSI driver (dfs.csi) mounts Kubernetes volumes in this way, so that pods keep running while it is upgraded. The
+descriptors are those of the FUSE device, of the handover state in memory, and of a directory for a copy of that state
+on disk. Any process that has them can take over. SIGTERM commits what it can and writes the copy, but does not unmount.
+
+The descriptor of the directory keeps it locked. The copy can therefore be sent only once all descriptors are closed and
+the memory is gone, as after a reboot. No change is applied both from the memory and from the disk.
 
 The functions that return an exit status run in a process of their own, with the supervisor's signals blocked.
 """
@@ -12,18 +15,22 @@ import os
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 from dfs.client import ClusterAccess
-from dfs.mount import earlier_mounts, succession, unsent
+from dfs.mount import earlier_mounts, succession
 from dfs.mount.commit.services import Pods
 from dfs.mount.daemon import new_supervisor
 from dfs.mount.device import is_connected
 from dfs.mount.handover.saved import MOUNTED, SavedState, copies_directory
+from dfs.mount.lifecycle import Hooks
 from dfs.mount.remote.client import MountClient
 from dfs.mount.supervisor import UNSENT_STATUS, Held, new_held
 from dfs.mount.task import Task
+from dfs.mount.unsent.report import start_report
+from dfs.mount.unsent.retries import keep_sending
 from dfs.net.key_file import KeyFile
 from dfs.runtime.log import get_logger
 
@@ -54,27 +61,33 @@ class HostedMount(NamedTuple):
 
 def key_access(key_file: Path) -> ClusterAccess:
     """Return the access of a key file with its key loaded. An expired key must not prevent a takeover."""
-    found = KeyFile.parse(key_file.read_bytes(), str(key_file))
-    return ClusterAccess(found.key.cluster, found.masters, key_file=key_file, key=found.key, root=found.root)
+    parsed = KeyFile.parse(key_file.read_bytes(), str(key_file))
+    return ClusterAccess(parsed.key.cluster, parsed.masters, key_file=key_file, key=parsed.key, root=parsed.root)
 
 
 def mount(task: Task, mounted: Callable[[HostedMount], None]) -> int:
     """Mount, pass the descriptors to `mounted`, and serve. The first daemon raises the error of a failed mount."""
-    saved, held = SavedState.create(), replace(new_held(), is_hosted=True)
+    saved = SavedState.create()
+    held = replace(new_held(), is_hosted=True)
     saved.set_mounted(is_mounted=True)
-    _wait_for_predecessor(saved)
-    return _supervise(task, held, saved, lambda: mounted(HostedMount(saved, held.memory, held.device, held.can_resend)))
+    _take_supervisor_lock(saved)
+
+    def pass_descriptors() -> None:
+        mounted(HostedMount(saved=saved, memory=held.memory, device=held.device, can_resend=held.can_resend))
+
+    return _supervise(task, held, saved, pass_descriptors)
 
 
 def take_over(task: Task, hosted: HostedMount) -> int:
     """Continue a mount whose supervisor has exited. If the kernel cannot, only send its changes."""
-    saved, held = hosted.saved, Held(hosted.memory, hosted.device, hosted.can_resend, is_hosted=True)
-    _wait_for_predecessor(saved)
+    saved = hosted.saved
+    held = Held(memory=hosted.memory, device=hosted.device, can_resend=hosted.can_resend, is_hosted=True)
+    _take_supervisor_lock(saved)
     if hosted.is_released:
         return 0
-    if not (held.can_resend and is_connected(held.device)):
+    if not _can_continue(held):
         return _send_rest(task, held, saved)
-    saved.clear()  # the next daemon makes it outdated
+    saved.clear()  # the copy on disk would be outdated as soon as the next daemon runs
     return _supervise(task, held, saved)
 
 
@@ -83,13 +96,22 @@ def send_saved(saved: SavedState) -> int:
     task, _ = Task.from_text(saved.task())
     assert task.access.key_file is not None, "a hosted mount has an access key"
     task = task._replace(access=key_access(task.access.key_file))
-    return unsent.keep_sending(task, Held(saved.memory(), is_hosted=True), saved)
+    return keep_sending(task, Held(saved.memory(), is_hosted=True), saved)
 
 
-def _wait_for_predecessor(saved: SavedState) -> None:
-    """Take a lock that only one supervisor has, until it exits. Its daemon must die with it."""
+def _can_continue(held: Held) -> bool:
+    """Return whether a new daemon could serve the mount."""
+    return held.can_resend and is_connected(held.device)
+
+
+def _take_supervisor_lock(saved: SavedState) -> None:
+    """Wait until the previous supervisor has exited. Its daemon must die with it.
+
+    This process keeps the lock until it exits. Unlike the lock of the directory, no other process shares it.
+    """
     with suppress(FileNotFoundError):
-        fcntl.lockf(os.open(MOUNTED, os.O_WRONLY, dir_fd=saved.fileno()), fcntl.LOCK_EX)
+        marker = os.open(MOUNTED, os.O_WRONLY, dir_fd=saved.fileno())
+        fcntl.lockf(marker, fcntl.LOCK_EX)
 
 
 def _prepare(client: MountClient, _task: Task) -> None:
@@ -99,29 +121,37 @@ def _prepare(client: MountClient, _task: Task) -> None:
 
 
 def _supervise(task: Task, held: Held, saved: SavedState, mounted: Callable[[], None] = lambda: None) -> int:
-    supervisor = os.getpid()
-
-    def has_left(written_ns: int) -> bool:
-        if is_earlier := written_ns < saved.departure_ns:
-            unsent.start_report(saved, task)
-        return is_earlier
-
-    def pods_for(client: MountClient) -> Pods:
-        return Pods(has_left, lambda: succession.last_start_ns(client, task, saved))
-
-    status = new_supervisor(task, held, lambda: None, _prepare, pods_for).run(mounted=mounted)
-    if os.getpid() != supervisor:
+    """Run daemons until the mount ends or this process is stopped. Return the exit status."""
+    supervisor_pid = os.getpid()
+    hooks = Hooks(prepare=_prepare, pods_for=partial(_pods, task, saved))
+    status = new_supervisor(task, held, hooks).run(mounted=mounted)
+    is_daemon = os.getpid() != supervisor_pid  # `run` also returns in the daemons that it forks
+    if is_daemon:
         return status
-    if not status or held.is_first:
+    if status == 0 or held.is_first:  # everything is stored, or nothing was mounted
         saved.remove()
         return status
-    if status == UNSENT_STATUS and held.can_resend and is_connected(held.device):
-        saved.write(task.to_text(Held(-1)), held.memory)  # this may be a shutdown, after which nothing takes over
+    if status == UNSENT_STATUS and _can_continue(held):
+        # This may be a shutdown of the machine, after which no process takes over from the memory.
+        saved.write(task.to_text_without_descriptors(), held.memory)
         log.info("mount_handed_over", folder=task.mount_point)
         return 0
     return _send_rest(task, held, saved)
 
 
+def _pods(task: Task, saved: SavedState, client: MountClient) -> Pods:
+    """Return what a daemon needs to apply the rules of dfs.mount.succession."""
+
+    def has_left(written_ns: int) -> bool:
+        has_left_since = written_ns < saved.departure_ns
+        if has_left_since:  # the writer may no longer be there to get an error
+            start_report(saved, task)
+        return has_left_since
+
+    return Pods(has_left=has_left, last_start_ns=partial(succession.last_start_ns, client, task, saved))
+
+
 def _send_rest(task: Task, held: Held, saved: SavedState) -> int:
+    """End the mount, and send the changes that it still has."""
     os.close(held.device)  # programs that still use the mount get an error once it is released
-    return unsent.keep_sending(task, held, saved)
+    return keep_sending(task, held, saved)

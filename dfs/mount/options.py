@@ -27,7 +27,10 @@ _WORD: Final = re.compile(r'(?:"[^"]*"|[^,])+')  # a quoted value may contain co
 
 @dataclass(frozen=True, slots=True)
 class MountOptions:
-    """The field names are part of the handover format (`Task.to_text`): do not rename them."""
+    """The options of a mount.
+
+    The field names are part of the handover format (`Task.to_text`): do not rename them.
+    """
 
     is_read_only: bool = False
     is_shared: bool | None = None  # allow_other; None: only if root mounts with the cluster secret
@@ -67,6 +70,7 @@ def _parse_inodes(text: str) -> int:
     return int(text)
 
 
+# By option name: the field of `MountOptions`, and the parser of its value.
 _WITH_VALUE: Final[dict[str, tuple[str, Callable[[str], object]]]] = {
     "timeout": ("timeout_s", parse_duration),
     "memory": ("memory_size", parse_size),
@@ -77,6 +81,7 @@ _WITH_VALUE: Final[dict[str, tuple[str, Callable[[str], object]]]] = {
     "key_file": ("key_file", str),
     "log": ("log", str),
 }
+# By option name: the field, and the value that the option gives it.
 _FLAGS: Final[dict[str, tuple[str, bool]]] = {
     "ro": ("is_read_only", True),
     "rw": ("is_read_only", False),
@@ -97,55 +102,69 @@ _FLAGS: Final[dict[str, tuple[str, bool]]] = {
 }
 # Deprecated names. mount(8) does not pass `private` or `async` to a helper, so they have no effect in /etc/fstab.
 _ALIASES: Final = {"private": "no_allow_other", "async": "close=async", "sync": "close=sync"}
-_REMOUNTABLE: Final = ("is_read_only", "has_programs", "follows_symlinks", "is_remount")
-NAMES: Final = (*_FLAGS, *(f"{name}=" for name in (*_WITH_VALUE, *_SELINUX)))
+_REMOUNTABLE_FIELDS: Final = ("is_read_only", "has_programs", "follows_symlinks", "is_remount")
+_NAMES_WITH_VALUE: Final = (*_WITH_VALUE, *_SELINUX)
+NAMES: Final = (*_FLAGS, *(f"{name}=" for name in _NAMES_WITH_VALUE))  # as they are shown to the user
 
 
 def split_source(source: str) -> tuple[str, str]:
     """Split `[LABEL:]PATH` into the label and an absolute path. A bare word such as `none` is a label."""
-    label, _, path = ("", "", source) if source.startswith("/") else source.partition(":")
-    return label or DEFAULT_LABEL, path if path.startswith("/") else f"/{path}"
+    if source.startswith("/"):
+        return DEFAULT_LABEL, source
+    label, _, path = source.partition(":")
+    if not path.startswith("/"):
+        path = f"/{path}"
+    return label or DEFAULT_LABEL, path
 
 
 def _words(text: str) -> list[str]:
+    """Split a list into its options, each `NAME` or `NAME=VALUE`, and replace the deprecated names."""
     return [_ALIASES.get(word, word) for word in _WORD.findall(text)]
+
+
+def _name_of(word: str) -> str:
+    name, _, _ = word.partition("=")
+    return name
 
 
 def without_unknown(text: str) -> str:
     """Remove the options that `parse_options` does not know, for `mount -s`."""
-    names = {name.rstrip("=") for name in NAMES}
-    return ",".join(word for word in _words(text) if word.partition("=")[0] in names)
+    known = {*_FLAGS, *_NAMES_WITH_VALUE}
+    return ",".join(word for word in _words(text) if _name_of(word) in known)
 
 
 def not_remountable(text: str) -> list[str]:
     """Return the options in a valid list that a remount cannot change."""
-    names = {name for name, (field, _) in (_FLAGS | _WITH_VALUE).items() if field not in _REMOUNTABLE}
-    return [word for word in _words(text) if word.partition("=")[0] in (*names, *_SELINUX)]
+    fixed = set(_SELINUX)
+    for name, (field, _) in (_FLAGS | _WITH_VALUE).items():
+        if field not in _REMOUNTABLE_FIELDS:
+            fixed.add(name)
+    return [word for word in _words(text) if _name_of(word) in fixed]
 
 
 def parse_options(text: str, defaults: MountOptions) -> MountOptions:
     """Apply a comma-separated list to `defaults`; the last value wins. Raise `ConfigError` for an invalid option."""
-    found: dict[str, Any] = {}
+    changes: dict[str, Any] = {}
     for word in _words(text):
         name, has_value, value = word.partition("=")
         if _IGNORED.fullmatch(name):
             continue
         if has_value and name in _SELINUX:
-            found["selinux"] = (*found.get("selinux", ()), word)
+            changes["selinux"] = (*changes.get("selinux", ()), word)
         elif has_value and name in _WITH_VALUE:
             field, parse = _WITH_VALUE[name]
             try:
-                found[field] = parse(value)
+                changes[field] = parse(value)
             except DfsError as error:
                 raise ConfigError(f"invalid mount option {word!r}: {error.message}") from None
         elif not has_value and name in _FLAGS:
             field, is_on = _FLAGS[name]
-            found[field] = is_on
+            changes[field] = is_on
         else:
             raise ConfigError(f"unknown mount option {word!r}; valid options: {', '.join(NAMES)}")
-    if "timeout_s" in found:
-        found.setdefault("is_hard", False)
-    options = replace(defaults, **found)
+    if "timeout_s" in changes:
+        changes.setdefault("is_hard", False)  # a timeout implies `soft`
+    options = replace(defaults, **changes)
     if options.timeout_s < TIMEOUT_MIN_S or options.memory_size < MEMORY_SIZE_MIN:
         raise ConfigError(f"timeout must be at least {TIMEOUT_MIN_S:g} s and memory at least {MEMORY_SIZE_MIN} bytes")
     return options

@@ -1,7 +1,8 @@
 """Serves a mount that has not reached its cluster yet, so that no program writes into the bare mount point at boot.
 
-The requests of programs are held, and dfs.mount.server handles them later. As during an outage, a waiting process can
-be killed, and the mount can be unmounted.
+With the option `wait`, the daemon mounts first and contacts the cluster afterwards. Meanwhile the requests of programs
+are held, and dfs.mount.server handles them later. As during an outage, a waiting process can be killed, and the mount
+can be unmounted.
 """
 
 import errno
@@ -36,11 +37,13 @@ class _Request:
     interrupt: bytes = b""  # the INTERRUPT request, once its process has received a signal
 
     def is_abandoned(self) -> bool:
-        """Return whether a signal ends the wait. A process outside the daemon's PID namespace has the ID 0."""
-        thread = self.header.pid
+        """Return whether a signal ends the wait."""
         if not self.interrupt:
             return False
-        return not thread or is_exiting(thread) or (changes_nothing(self.body) and is_stopping(thread))
+        thread = self.header.pid
+        if thread == 0:  # it is outside the daemon's PID namespace, so its signals cannot be examined
+            return True
+        return is_exiting(thread) or (changes_nothing(self.body) and is_stopping(thread))
 
 
 class HeldRequests:
@@ -48,9 +51,10 @@ class HeldRequests:
 
     def __init__(self, fd: int, options: MountOptions) -> None:
         self._fd = fd
-        self._timeout_s = options.timeout_s if options.is_hard is False else math.inf
+        is_soft = options.is_hard is False  # None leaves the choice to the cluster, which has not responded
+        self._timeout_s = options.timeout_s if is_soft else math.inf
         self._requests: dict[int, _Request] = {}  # by ID, oldest first
-        self._is_aborted = False
+        self._is_aborted = False  # by `dfs umount --force`
 
     def hold_during[T](self, connect: Callable[[], T]) -> T:
         """Return the result of `connect`, which runs in another thread. Raise `LocalFileError` after an unmount."""
@@ -69,17 +73,18 @@ class HeldRequests:
         while not outcome.done():
             if poll.poll(POLL_S * 1000):
                 self._receive()
-            for unique, request in tuple(self._requests.items()):
-                if number := self._failure(request):
-                    del self._requests[unique]
-                    with suppress(FileNotFoundError):  # the mount has ended
-                        os.writev(self._fd, k.failure(unique, number))
+            self._fail_due_requests()
         os.set_blocking(self._fd, True)
         return outcome.result()
 
     def unanswered(self) -> list[bytes]:
         """Return the held requests in the order in which to handle them."""
-        return [data for request in self._requests.values() for data in (request.data, request.interrupt) if data]
+        messages = []
+        for request in self._requests.values():
+            messages.append(request.data)
+            if request.interrupt:
+                messages.append(request.interrupt)
+        return messages
 
     def _receive(self) -> None:
         try:
@@ -93,9 +98,18 @@ class HeldRequests:
             if (interrupted := self._requests.get(body.unique)) is not None:
                 interrupted.interrupt = data
         elif header.opcode not in k.NO_REPLY:
-            self._is_aborted |= isinstance(body, k.GetXattr) and body.name == ABORT and may_control_mount(header)
-            deadline_s = time.monotonic() + (0 if name_of(header.pid) in UNMOUNTERS else self._timeout_s)
-            self._requests[header.unique] = _Request(data, header, body, deadline_s)
+            if isinstance(body, k.GetXattr) and body.name == ABORT and may_control_mount(header):
+                self._is_aborted = True
+            is_from_unmounter = name_of(header.pid) in UNMOUNTERS  # it unmounts even if its request fails
+            timeout_s = 0 if is_from_unmounter else self._timeout_s
+            self._requests[header.unique] = _Request(data, header, body, deadline_s=time.monotonic() + timeout_s)
+
+    def _fail_due_requests(self) -> None:
+        for unique, request in tuple(self._requests.items()):
+            if error_number := self._failure(request):
+                del self._requests[unique]
+                with suppress(FileNotFoundError):  # the mount has ended
+                    os.writev(self._fd, k.failure(unique, error_number))
 
     def _failure(self, request: _Request) -> int:
         """Return the errno with which a request fails now, or 0 if it keeps waiting."""
@@ -105,11 +119,17 @@ class HeldRequests:
             return errno.ENODATA  # `dfs umount` has nothing to wait for
         if request.is_abandoned():
             return errno.EINTR
-        return errno.ETIMEDOUT if time.monotonic() >= request.deadline_s else 0
+        if time.monotonic() >= request.deadline_s:
+            return errno.ETIMEDOUT
+        return 0
 
 
 def notify_service_manager() -> None:
     """Tell systemd that the mount exists, if it waits for that (sd_notify(3))."""
-    if address := os.environ.pop("NOTIFY_SOCKET", ""):
-        with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
-            manager.sendto(b"READY=1", f"\0{address[1:]}" if address.startswith("@") else address)
+    address = os.environ.pop("NOTIFY_SOCKET", "")
+    if not address:
+        return
+    if address.startswith("@"):  # a name in the abstract namespace
+        address = "\0" + address.removeprefix("@")
+    with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
+        manager.sendto(b"READY=1", address)

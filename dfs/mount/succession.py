@@ -1,17 +1,23 @@
-"""Keeps the unstored changes of a departed pod from arriving after those of other pods.
+"""Keeps the unstored changes of a departed Kubernetes pod from arriving after those of other pods.
 
-Before a pod that can write starts, the node plugin stores the ID of the pod's hosted mount (dfs.mount.hosted) and the
-time in `MOUNT_XATTR` of the mounted directory. What a departed pod has left goes to the trash:
+A pod uses a volume through a hosted mount (dfs.mount.hosted) on its node. If the pod leaves while the cluster is
+unreachable, its last changes stay in that mount, and may be sent long after a replacement has started on another node.
+
+Before a pod that can write starts, the node plugin therefore stores the ID of the pod's mount and the time in
+`MOUNT_XATTR` of the volume's directory. The changes that a departed pod has left go to the trash:
 
 1. in all files, if a pod has since started on another mount;
 2. in each file that another client has since changed, except that a complete rewrite still fills an empty file.
 
-The second rule also covers pods that were already running, starts that a later one on this mount hides, keys that can
-only append and therefore record nothing, and nodes whose clocks differ. Pods of the same mount need no rule: they see
-each other's unstored changes, as on a local disk, and one that writes to such a file takes them over.
+The second rule covers what the first cannot see: pods that were already running, a start elsewhere whose record a later
+start on this mount has overwritten, keys that can only append and so record nothing, and nodes whose clocks differ.
+Pods of the same mount need no rule. They see each other's unstored changes, as on a local disk, and one that writes to
+such a file takes them over.
 
 A sender of saved changes holds the directory's lock, so no pod starts between its check and its commits. A running
 mount only checks before each retry. Neither is fenced, and a commit that was already sent is not recalled.
+
+This module records and reads the starts. dfs.mount.commit applies the rules.
 """
 
 import time
@@ -35,7 +41,8 @@ WAIT_S: Final = 30.0  # for the directory's lock
 def record_start(client: DfsClient, path: str, mount_id: bytes) -> None:
     """Record that a pod is about to write to the directory `path` through a mount."""
     status = client.stat(path)  # `lock` would create a file in place of a deleted directory
-    if not client.keys.own().grants.rights_at(status.path) & KeyRights.WRITE:
+    rights = client.keys.own().grants.rights_at(status.path)
+    if not rights & KeyRights.WRITE:
         return
     try:
         with suppress(ReadOnly), client.lock(path, shared=True, timeout_s=WAIT_S):  # no pod writes to a snapshot
@@ -56,13 +63,21 @@ def delaying_pods(task: Task, saved: SavedState) -> Iterator[Pods]:
     """Keep pods from starting while the saved changes of a mount are sent. All pods of that mount have left."""
     with DfsClient(task.access, timeout_s=task.options.timeout_s) as client:
         if not client.exists(task.path):
-            yield Pods(lambda _written_ns: True, lambda: 0)
+            yield _departed_pods(start_ns=0)
             return
         with client.lock(task.path, timeout_s=WAIT_S):
-            start_ns = _foreign_start_ns(client.stat(task.path, with_xattrs=True).xattrs, saved)
-            yield Pods(lambda _written_ns: True, lambda: start_ns)
+            status = client.stat(task.path, with_xattrs=True)
+            yield _departed_pods(_foreign_start_ns(status.xattrs, saved))
+
+
+def _departed_pods(start_ns: int) -> Pods:
+    return Pods(has_left=lambda _written_ns: True, last_start_ns=lambda: start_ns)
 
 
 def _foreign_start_ns(xattrs: Iterable[tuple[str, bytes]], saved: SavedState) -> int:
-    mount_id, _, start_ns = dict(xattrs).get(MOUNT_XATTR, b"").partition(b" ")
-    return int(start_ns) if mount_id != saved.mount_id and start_ns.isdigit() else 0
+    """Return the time that `record_start` has stored, or 0 if there is none or it is that of the mount of `saved`."""
+    value = dict(xattrs).get(MOUNT_XATTR, b"")
+    mount_id, _, start_ns = value.partition(b" ")
+    if mount_id == saved.mount_id or not start_ns.isdigit():
+        return 0
+    return int(start_ns)

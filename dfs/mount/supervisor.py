@@ -1,7 +1,11 @@
 """The supervisor of a mount: it keeps /dev/fuse and the handover state open, and restarts the daemon when it dies.
 
-The supervisor does nothing else, so it is unlikely to crash. It has no threads, so it can fork daemons safely. For an
-upgrade it executes the installed version of dfs, keeping its PID and its descriptors.
+The supervisor does nothing else, so it is unlikely to crash. It has no threads, so it can fork daemons safely. The
+first daemon mounts, and sends the descriptor of /dev/fuse back over a socket. Later daemons inherit it.
+
+A stop signal is passed on to the daemon, which unmounts. `RESTART_SIGNAL` starts an upgrade. The supervisor first makes
+a trial run of the installed version of dfs, and then kills the daemon. If the trial run has succeeded, it executes that
+version in its own place, keeping its PID and its descriptors.
 """
 
 import errno
@@ -17,7 +21,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from dfs.mount.fuse import protocol as k
 from dfs.mount.handover.records import make_memory
@@ -26,9 +30,12 @@ from dfs.system.syscalls import pidfd_open
 
 CRASHES_MAX: Final = 30  # consecutive crashes; after that the supervisor exits, so that programs do not hang forever
 UPTIME_MIN_S: Final = 0.5  # a daemon that is killed after running this long resets the count
+BACKOFF_STEP_S: Final = 0.1  # each further crash adds this to the backoff
 BACKOFF_MAX_S: Final = 1.0  # the longest backoff before a restart
 THREAD_EXIT_WAIT_S: Final = 1  # how long to wait for all threads of a dead daemon to exit
+REAP_POLLS_PER_S: Final = 100  # meanwhile
 TRIAL_TIMEOUT_S: Final = 60.0  # for the trial run of the installed version
+REASON_SIZE_MAX: Final = 500  # characters from the end of a failed program's standard error
 STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 RESTART_SIGNAL: Final = signal.SIGUSR1  # restart with the installed version
 SIGNALS: Final = (*STOP_SIGNALS, RESTART_SIGNAL)
@@ -36,22 +43,27 @@ TRIAL: Final = "trial"  # as the last argument: only check that this version cou
 UNSENT_STATUS: Final = os.EX_TEMPFAIL  # of a daemon that has unmounted with changes that it could not store
 CAN_RESEND: Final = b"again"  # sent with the device descriptor: whether the kernel can resend requests
 CANNOT_RESEND: Final = b"once"
+NO_DESCRIPTOR: Final = -1
+_MESSAGE_SIZE_MAX: Final = 16  # for `CAN_RESEND` and `CANNOT_RESEND`
+_REQUEST_ID_SIZE: Final = 8
+_SIGNAL_STATUS_BASE: Final = 128  # a shell reports a death by signal as this plus the signal's number
 
 log = get_logger(__name__)
 
 
 @dataclass(slots=True)
 class Held:
-    """The state that outlives a daemon. `memory` and `device` are descriptors; `device` is -1 before mounting."""
+    """What the supervisor holds for its daemons, and so outlives each of them."""
 
-    memory: int
-    device: int = -1
-    can_resend: bool = False
+    memory: int  # the descriptor of the handover state
+    device: int = NO_DESCRIPTOR  # that of /dev/fuse, once the first daemon has mounted
+    can_resend: bool = False  # the kernel can resend unanswered requests, without which no successor can take over
     crash_count: int = 0  # consecutive crashes
     is_ending: bool = False  # the next daemon only commits dirty data and unmounts
     is_hosted: bool = False  # other processes hold the descriptors too, so a stop does not unmount (dfs.mount.hosted)
     channel: socket.socket | None = None  # from the first daemon to the supervisor
-    abort_request: mmap.mmap = field(default_factory=lambda: mmap.mmap(-1, 8))  # its ID; shared with the daemons
+    # The ID of the unanswered request of `dfs umount --force`, or 0, in memory that is shared with the daemons.
+    abort_request: mmap.mmap = field(default_factory=lambda: mmap.mmap(NO_DESCRIPTOR, _REQUEST_ID_SIZE))
 
     @property
     def is_first(self) -> bool:
@@ -60,13 +72,14 @@ class Held:
 
     def defer_abort(self, unique: int) -> None:
         """Leave the reply to the request of `dfs umount --force` to the supervisor."""
-        self.abort_request[:] = unique.to_bytes(8)
+        self.abort_request[:] = unique.to_bytes(_REQUEST_ID_SIZE)
 
     def close_device(self, is_saved: bool) -> None:
         """Fail the calls of the programs that still use the mount, and tell `dfs umount --force` the result."""
         if unique := int.from_bytes(self.abort_request):
+            reply = k.reply(unique) if is_saved else k.failure(unique, errno.ENOSPC)
             with suppress(OSError):  # the command has ended
-                os.writev(self.device, k.reply(unique) if is_saved else k.failure(unique, errno.ENOSPC))
+                os.writev(self.device, reply)
         os.close(self.device)
 
     def hand_over(self, device: int, *, can_resend: bool) -> None:
@@ -77,7 +90,11 @@ class Held:
 
 
 class Supervisor:
-    """Keeps a daemon running for one mount. `command` returns the arguments that execute the installed version."""
+    """Keeps a daemon running for one mount.
+
+    `serve` is the daemon, and runs in a forked process. `command` returns the arguments that execute the installed
+    version.
+    """
 
     def __init__(self, serve: Callable[[Held], None], command: Callable[[Held], list[str]], held: Held) -> None:
         self._serve = serve
@@ -95,97 +112,98 @@ class Supervisor:
         first daemon has sent the device.
         """
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # an inherited SIG_IGN would discard exit statuses
-        before = {number: signal.getsignal(number) for number in SIGNALS}
-        ours, self._held.channel = socket.socketpair()
+        original_handlers = {number: signal.getsignal(number) for number in SIGNALS}
+        receiver, sender = socket.socketpair()
+        self._held.channel = sender
         while True:
             started_s = time.monotonic()
-            signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
+            signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)  # until each process has its own handlers
             self._daemon_pid = os.fork()
-            if not self._daemon_pid:
-                ours.close()
-                for number, handler in before.items():
-                    signal.signal(number, signal.SIG_IGN if number in (signal.SIGHUP, RESTART_SIGNAL) else handler)
-                signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
-                self._serve(self._held)
+            if self._daemon_pid == 0:
+                receiver.close()
+                self._run_daemon(original_handlers)
                 return 0
-            for number, handler in before.items():
-                if handler is not signal.SIG_IGN:  # a shell's background job keeps ignoring SIGINT
-                    signal.signal(number, self._restart if number == RESTART_SIGNAL else self._stop)
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
+            self._handle_signals(original_handlers)
             if self._held.is_first:
                 leave()
-                self._held.channel.close()
-                if self._receive(ours):
+                sender.close()
+                if self._receive_device(receiver):
                     mounted()
-            self._wait()
-            signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)  # never forward a signal to a PID that may be reused
-            status = os.waitstatus_to_exitcode(self._reap())
-            self._daemon_pid = 0
+
+            status = self._wait_for_daemon()
             if status in (0, UNSENT_STATUS) or self._held.is_first:
-                return status if status >= 0 else 128 - status  # the shell's convention for a signal
+                return _shell_status(status)
             if self._is_restarting:
                 self._exec_installed()
-            elif not self._should_restart(status, time.monotonic() - started_s):
+            elif not self._recover_from_crash(status, uptime_s=time.monotonic() - started_s):
                 return 1
 
-    def _wait(self) -> None:
-        """Wait until the main thread of the daemon has exited.
+    def _run_daemon(self, original_handlers: dict[signal.Signals, Any]) -> None:
+        """Serve in the forked process, without the supervisor's signal handlers."""
+        for number, handler in original_handlers.items():
+            is_for_supervisor = number in (signal.SIGHUP, RESTART_SIGNAL)
+            signal.signal(number, signal.SIG_IGN if is_for_supervisor else handler)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
+        self._serve(self._held)
 
-        After SIGKILL another thread can stay blocked in a directory invalidation, until the next daemon replies to the
-        request that holds the directory's lock.
+    def _receive_device(self, receiver: socket.socket) -> bool:
+        """Receive the device descriptor. Return False if the first daemon exits before it has mounted."""
+        message, descriptors, _, _ = socket.recv_fds(receiver, _MESSAGE_SIZE_MAX, maxfds=1)
+        if not descriptors:
+            return False
+        self._held.can_resend = message == CAN_RESEND
+        self._held.device = descriptors[0]
+        os.set_inheritable(self._held.device, False)
+        return True
+
+    def _wait_for_daemon(self) -> int:
+        """Return the daemon's exit status, or the negated number of the signal that has killed it.
+
+        The supervisor's signals are blocked afterwards, so that none is forwarded to a PID that may be reused.
         """
-        try:
-            ended = pidfd_open(self._daemon_pid)
-        except OSError:  # some containers filter this system call
-            os.waitid(os.P_PID, self._daemon_pid, os.WEXITED | os.WNOWAIT)
-            return
-        try:
-            poll = select.poll()
-            poll.register(ended, select.POLLIN)
-            while not poll.poll(THREAD_EXIT_WAIT_S * 1000) and self._stat()[0] != "Z":
-                pass
-        finally:
-            os.close(ended)
-
-    def _stat(self) -> list[str]:
-        """Return the fields of the daemon's /proc/PID/stat, starting with the state."""
-        text = Path(f"/proc/{self._daemon_pid}/stat").read_text(encoding="utf-8", errors="replace")
-        return text.rpartition(")")[2].split()
+        _wait_for_main_thread(self._daemon_pid)
+        signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
+        status = os.waitstatus_to_exitcode(self._reap())
+        self._daemon_pid = 0
+        return status
 
     def _reap(self) -> int:
-        """Reap the dead daemon and return its wait(2) status."""
-        for number in tuple(self._hanging):
-            if os.waitpid(number, os.WNOHANG)[0]:
-                self._hanging.remove(number)
-        for _ in range(THREAD_EXIT_WAIT_S * 100):
-            number, status = os.waitpid(self._daemon_pid, os.WNOHANG)
-            if number:
-                return status
-            time.sleep(0.01)
+        """Reap the dead daemon and return its wait(2) status. If one of its threads hangs, reap it later."""
+        for pid in tuple(self._hanging):
+            reaped_pid, _ = os.waitpid(pid, os.WNOHANG)
+            if reaped_pid:
+                self._hanging.remove(pid)
+        for _ in range(THREAD_EXIT_WAIT_S * REAP_POLLS_PER_S):
+            reaped_pid, wait_status = os.waitpid(self._daemon_pid, os.WNOHANG)
+            if reaped_pid:
+                return wait_status
+            time.sleep(1 / REAP_POLLS_PER_S)
         self._hanging.append(self._daemon_pid)
         log.warning("mount_server_hangs", pid=self._daemon_pid)
-        return int(self._stat()[-1])
+        *_, exit_code = _stat_fields(self._daemon_pid)
+        return int(exit_code)
 
-    def _receive(self, channel: socket.socket) -> bool:
-        """Receive the device descriptor. Return False if the first daemon exits before it has mounted."""
-        word, descriptors, _, _ = socket.recv_fds(channel, 16, 1)
-        if descriptors:
-            self._held.device, self._held.can_resend = descriptors[0], word == CAN_RESEND
-            os.set_inheritable(descriptors[0], False)
-        return bool(descriptors)
-
-    def _should_restart(self, status: int, uptime_s: float) -> bool:
-        """Decide whether to restart a daemon that died, and back off after repeated crashes."""
+    def _recover_from_crash(self, status: int, uptime_s: float) -> bool:
+        """Count a crash and back off. Return False if no further daemon is to be started."""
         held = self._held
-        held.crash_count = held.crash_count + 1 if status > 0 or uptime_s < UPTIME_MIN_S else 1
+        was_killed = status < 0
+        if was_killed and uptime_s >= UPTIME_MIN_S:
+            held.crash_count = 0
+        held.crash_count += 1
         if not held.can_resend or held.crash_count > CRASHES_MAX:
             log.error("mount_given_up", status=status, deaths=held.crash_count, can_resend=held.can_resend)
             return False
         log.warning("mount_server_died", status=status, deaths=held.crash_count)
-        time.sleep(min(BACKOFF_MAX_S, 0.1 * (held.crash_count - 1)))
+        time.sleep(min(BACKOFF_MAX_S, BACKOFF_STEP_S * (held.crash_count - 1)))
         return True
 
     # --- signals --------------------------------------------------------------------------------------------
+
+    def _handle_signals(self, original_handlers: dict[signal.Signals, Any]) -> None:
+        for number, handler in original_handlers.items():
+            if handler is not signal.SIG_IGN:  # a shell's background job keeps ignoring SIGINT
+                signal.signal(number, self._restart if number == RESTART_SIGNAL else self._stop)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
 
     def _stop(self, _number: int, _frame: object) -> None:
         """Tell the daemon to unmount and commit its dirty data."""
@@ -195,18 +213,27 @@ class Supervisor:
 
     def _restart(self, _number: int, _frame: object) -> None:
         """Kill the daemon so that a new one takes over, of the installed version if its trial run succeeds."""
-        if self._held.is_first or not self._held.can_resend or self._held.is_hosted or not self._daemon_pid:
+        held = self._held
+        is_restartable = held.can_resend and not held.is_first and not held.is_hosted
+        if not is_restartable or not self._daemon_pid:
             return
-        load = [*self._command(self._held), TRIAL]
-        try:
-            done = subprocess.run(load, capture_output=True, timeout=TRIAL_TIMEOUT_S, check=False)  # noqa: S603 - this program
-            reason = done.stderr.decode(errors="replace").strip()[-500:] if done.returncode else ""
-        except (OSError, subprocess.TimeoutExpired) as error:
-            reason = str(error)
-        self._is_restarting, self._can_exec = True, not reason
-        if reason:
-            log.error("mount_not_upgraded", reason=reason)
+        failure = self._run_trial()
+        self._is_restarting = True
+        self._can_exec = not failure
+        if failure:
+            log.error("mount_not_upgraded", reason=failure)
         os.kill(self._daemon_pid, signal.SIGKILL)  # the handover state is valid at every moment
+
+    def _run_trial(self) -> str:
+        """Check that the installed version could take over. Return its error message, or "" if it could."""
+        command = [*self._command(self._held), TRIAL]
+        try:
+            trial = subprocess.run(command, capture_output=True, timeout=TRIAL_TIMEOUT_S, check=False)  # noqa: S603 - this program
+        except (OSError, subprocess.TimeoutExpired) as error:
+            return str(error)
+        if trial.returncode:
+            return trial.stderr.decode(errors="replace").strip()[-REASON_SIZE_MAX:]
+        return ""
 
     def _exec_installed(self) -> None:
         """Execute the installed version. Return if the running version has to continue."""
@@ -221,6 +248,40 @@ class Supervisor:
             os.execv(command[0], command)  # noqa: S606 - this program
         except OSError as error:
             log.error("mount_not_upgraded", reason=str(error))
+
+
+def _wait_for_main_thread(pid: int) -> None:
+    """Wait until the main thread of a daemon has exited, and do not reap it.
+
+    After SIGKILL another thread can stay blocked in a directory invalidation, until the next daemon replies to the
+    request that holds the directory's lock.
+    """
+    try:
+        pidfd = pidfd_open(pid)
+    except OSError:  # some containers filter this system call
+        os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+        return
+    try:
+        poll = select.poll()
+        poll.register(pidfd, select.POLLIN)  # readable once all threads have exited
+        while not poll.poll(THREAD_EXIT_WAIT_S * 1000):
+            state, *_ = _stat_fields(pid)
+            if state == "Z":  # a zombie: the main thread has exited
+                return
+    finally:
+        os.close(pidfd)
+
+
+def _stat_fields(pid: int) -> list[str]:
+    """Return the fields of /proc/PID/stat that follow the name, from the state to the exit code."""
+    text = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")
+    _, _, fields = text.rpartition(")")
+    return fields.split()
+
+
+def _shell_status(status: int) -> int:
+    """Convert a result of `os.waitstatus_to_exitcode`, which is negative for a signal, as a shell does."""
+    return status if status >= 0 else _SIGNAL_STATUS_BASE - status
 
 
 def new_held() -> Held:

@@ -1,13 +1,18 @@
-"""What a mount daemon serves, and the text in which it hands that to a later one."""
+"""What a mount daemon serves, and the JSON text in which it hands that to a later one.
+
+The text is an argument of the programs dfs.mount.daemon and dfs.mount.unsent, and the first line of a saved state
+(dfs.mount.handover.saved). Other releases read it, so its keys must not change. Because it appears on command lines, it
+has the path of the credential, never a secret.
+"""
 
 import json
 from dataclasses import asdict
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from dfs.client import ClusterAccess
 from dfs.mount.options import MountOptions
-from dfs.mount.supervisor import Held
+from dfs.mount.supervisor import NO_DESCRIPTOR, Held
 
 # Only the first daemon needs these. A release that does not know one would refuse to take over after a downgrade.
 _NOT_HANDED_OVER: Final = ("follows_symlinks", "is_remount", "selinux", "key_file", "is_hard")
@@ -17,7 +22,7 @@ class Task(NamedTuple):
     """What to mount and where. Without `log_file`, the log goes to standard error."""
 
     access: ClusterAccess
-    path: str
+    path: str  # the directory in the cluster
     mount_point: Path
     options: MountOptions
     log_file: Path | None
@@ -25,42 +30,71 @@ class Task(NamedTuple):
     key_id: bytes = b""  # of the access key, once the supervisor has loaded it
 
     def to_text(self, held: Held) -> str:
-        """Serialize this task as the argument of `main`. Other releases read this format.
+        """Serialize this task, with the descriptors that the next program inherits."""
+        return json.dumps(
+            {
+                "access": _encode_access(self.access, self.key_id),
+                "held": {"memory": held.memory, "device": held.device, "is_ending": held.is_ending},
+                "path": self.path,
+                "folder": str(self.mount_point),
+                "options": _encode_options(self.options),
+                "log": None if self.log_file is None else str(self.log_file),
+            }
+        )
 
-        The text becomes a command line, so it has the path of the credential, never a secret.
-        """
-        source = self.access
-        access = {"cluster": source.cluster, "masters": source.masters, "old_clients": source.old_clients}
-        access |= {"encrypt": source.encrypt, "proxy": source.proxy}
-        if source.key_file is None:
-            access["secret_file"] = str(source.secret_file)
-        else:
-            access |= {"key_file": str(source.key_file), "key_id": self.key_id.hex()}
-        kept = {"memory": held.memory, "device": held.device, "is_ending": held.is_ending}
-        log_file = None if self.log_file is None else str(self.log_file)
-        given = asdict(self.options).items() - asdict(MountOptions()).items()  # a rollback may lack a new option
-        options = {name: value for name, value in sorted(given) if name not in _NOT_HANDED_OVER}
-        known = {"path": self.path, "folder": str(self.mount_point), "options": options, "log": log_file}
-        return json.dumps({"access": access, "held": kept, **known})
+    def to_text_without_descriptors(self) -> str:
+        """Serialize this task for a program that inherits nothing from this process."""
+        return self.to_text(Held(memory=NO_DESCRIPTOR))
 
     @classmethod
     def from_text(cls, text: str) -> tuple[Task, Held]:
-        known = json.loads(text)
-        access = known["access"]
-        secret_file, key_file = (Path(access[name]) if name in access else None for name in ("secret_file", "key_file"))
+        fields = json.loads(text)
         task = cls(
-            ClusterAccess(
-                access["cluster"],
-                tuple(access["masters"]),
-                secret_file,
-                key_file=key_file,
-                encrypt=access.get("encrypt", False),
-                proxy=access.get("proxy", ""),
-            ),
-            known["path"],
-            Path(known["folder"]),
-            MountOptions(**known["options"]),
-            None if known["log"] is None else Path(known["log"]),
-            key_id=bytes.fromhex(access.get("key_id", "")),
+            access=_decode_access(fields["access"]),
+            path=fields["path"],
+            mount_point=Path(fields["folder"]),
+            options=MountOptions(**fields["options"]),
+            log_file=None if fields["log"] is None else Path(fields["log"]),
+            key_id=bytes.fromhex(fields["access"].get("key_id", "")),
         )
-        return task, Held(**known["held"], can_resend=True)
+        held = Held(**fields["held"], can_resend=True)  # otherwise the mount would not have been handed over
+        return task, held
+
+
+def _encode_access(access: ClusterAccess, key_id: bytes) -> dict[str, object]:
+    fields: dict[str, object] = {
+        "cluster": access.cluster,
+        "masters": access.masters,
+        "old_clients": access.old_clients,
+        "encrypt": access.encrypt,
+        "proxy": access.proxy,
+    }
+    if access.key_file is None:
+        fields["secret_file"] = str(access.secret_file)
+    else:
+        fields["key_file"] = str(access.key_file)
+        fields["key_id"] = key_id.hex()
+    return fields
+
+
+def _decode_access(fields: dict[str, Any]) -> ClusterAccess:
+    secret_file = Path(fields["secret_file"]) if "secret_file" in fields else None
+    key_file = Path(fields["key_file"]) if "key_file" in fields else None
+    return ClusterAccess(
+        cluster=fields["cluster"],
+        masters=tuple(fields["masters"]),
+        secret_file=secret_file,
+        key_file=key_file,
+        encrypt=fields.get("encrypt", False),
+        proxy=fields.get("proxy", ""),
+    )
+
+
+def _encode_options(options: MountOptions) -> dict[str, object]:
+    """Return only the options that differ from their defaults, because an earlier release may lack a new one."""
+    defaults = asdict(MountOptions())
+    return {
+        name: value
+        for name, value in sorted(asdict(options).items())
+        if value != defaults[name] and name not in _NOT_HANDED_OVER
+    }

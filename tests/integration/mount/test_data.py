@@ -16,7 +16,7 @@ from dfs import errors
 from dfs.client.appender import Appender
 from dfs.client.read.open_file import DfsFile
 from dfs.client.write.upload import Upload
-from dfs.mount import device
+from dfs.mount import control
 from dfs.mount.commit.commit_plan import Rules
 from dfs.mount.device import STORED, UNSTORED
 from dfs.mount.fuse import protocol as k
@@ -205,7 +205,7 @@ def test_an_unmount_is_refused_while_the_key_cannot_commit(here, monkeypatch):
         patch.setattr(here.client.tap, "change", refuse)
         patch.setattr(os, "getxattr", lambda _folder, name: here.ask(k.GetXattr(name, 128)))
         with pytest.raises(errors.LocalFileError, match=r"still mounted: .* of '/rotated'"):
-            device._wait_until_stored(Path("/mounted"))
+            control._wait_until_stored(Path("/mounted"))
 
 
 @pytest.mark.parametrize("is_stored", [False, True])

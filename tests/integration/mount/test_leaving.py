@@ -16,7 +16,8 @@ from types import SimpleNamespace
 import pytest
 
 from dfs.errors import LocalFileError
-from dfs.mount.device import force_unmount, is_mounted
+from dfs.mount.control import force_unmount
+from dfs.mount.device import is_mounted
 from dfs.testing.cluster import wait_until
 from tests.support.mount.fuse_mounts import servers, why_not_mountable
 from tests.support.mount.hard_mounts import WRITE, logged, running_site, start
@@ -235,7 +236,7 @@ def test_a_script_that_is_released_does_not_use_the_bare_mount_point(site, monke
     point = site.mount("hard", "hard")
     site.stop()
     with waiting("bash", "-c", '[ -d "$0" ] || mkdir "$0"', point / "data") as script:
-        monkeypatch.setattr("dfs.mount.device.time", SimpleNamespace(sleep=lambda _: script.wait(60)))
+        monkeypatch.setattr("dfs.mount.control.time", SimpleNamespace(sleep=lambda _: script.wait(60)))
         force_unmount(point)
         assert script.poll() == 1
     assert not list(point.iterdir())
@@ -244,7 +245,7 @@ def test_a_script_that_is_released_does_not_use_the_bare_mount_point(site, monke
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can abort a mount without its daemon")
 def test_a_forced_unmount_of_a_hanging_daemon_does_not_claim_success(site, monkeypatch):
     point = site.mount("hard", "hard")
-    monkeypatch.setattr("dfs.mount.device.ABORT_WAIT_S", 0.1)
+    monkeypatch.setattr("dfs.mount.control.ABORT_WAIT_S", 0.1)
     os.kill(servers(point)[-1], signal.SIGSTOP)
     with pytest.raises(LocalFileError, match="is unmounted, but the daemon has not responded"):
         force_unmount(point)

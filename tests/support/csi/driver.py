@@ -26,16 +26,16 @@ ROOT = "/volumes"
 WAIT_S = 90.0
 AS_ON_AN_OLD_KERNEL = """
 from dfs.csi.__main__ import main
-from dfs.mount import daemon, server
+from dfs.mount import lifecycle, server
 from dfs.mount.fuse.protocol import Feature
-daemon.begin = lambda *arguments: server.begin(*arguments) & ~Feature.HAS_RESEND
+lifecycle.begin = lambda *arguments: server.begin(*arguments) & ~Feature.HAS_RESEND
 main()
 """
 WITHOUT_ID_MAPPING = """
 from dfs.csi.__main__ import main
-from dfs.mount import daemon, server
+from dfs.mount import lifecycle, server
 from dfs.mount.fuse.protocol import Feature
-daemon.begin = lambda fd, more: server.begin(fd, more & ~Feature.ALLOW_IDMAP)
+lifecycle.begin = lambda fd, more: server.begin(fd, more & ~Feature.ALLOW_IDMAP)
 main()
 """
 

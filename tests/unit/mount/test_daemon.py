@@ -15,8 +15,9 @@ from dfs.admin.local.ports import free_ports
 from dfs.cli.mount import mount_helper
 from dfs.client import ClusterAccess
 from dfs.errors import AlreadyExists, ConfigError, InvalidArgument, LocalFileError, NotFound
-from dfs.mount import daemon, device
-from dfs.mount.device import Mount, detach, unmount
+from dfs.mount import control, daemon, device
+from dfs.mount.control import unmount
+from dfs.mount.device import Mount, detach
 from dfs.mount.options import MountOptions
 from dfs.testing.cluster import wait_until
 from tests.support.mount.fuse_mounts import require_permission, why_not_mountable
@@ -75,7 +76,7 @@ def test_root_directory_is_never_mounted_on_or_detached(tmp_path: Path) -> None:
 @pytest.mark.parametrize("is_lazy", [False, True])
 def test_unmount_refuses_other_file_systems(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_lazy: bool) -> None:
     taken = list[Path]()
-    monkeypatch.setattr(device, "_unmount", lambda folder, _flags=0: taken.append(folder))
+    monkeypatch.setattr(device, "try_unmount", lambda folder, _flags=0: taken.append(folder))
     with pytest.raises(InvalidArgument, match="not a dfs mount point"):
         unmount(tmp_path, is_lazy=is_lazy)
     assert not taken
@@ -94,7 +95,7 @@ def test_unmount_fails_while_dirty_data_cannot_be_committed(
 
     taken = list[Path]()
     monkeypatch.setattr(device, "mounts", lambda: [Mount(tmp_path, "memory:/", "1", "")])
-    monkeypatch.setattr(device, "_unmount", lambda folder, _flags=0: taken.append(folder))
+    monkeypatch.setattr(device, "try_unmount", lambda folder, _flags=0: taken.append(folder))
     monkeypatch.setattr(device.os, "getxattr", stored)
     with contextlib.nullcontext() if is_taken else pytest.raises(LocalFileError, match="quota"):
         unmount(tmp_path)
@@ -252,13 +253,13 @@ def test_unmount_names_rejected_changes(tmp_path, monkeypatch):
 
     monkeypatch.setattr(os, "getxattr", getxattr)
     with pytest.raises(LocalFileError, match="still mounted: some of its changes were rejected"):
-        device._wait_until_stored(tmp_path)
+        control._wait_until_stored(tmp_path)
 
 
 @pytest.mark.parametrize("abandoned", [b"", b"'/draft'"])
 def test_unmount_warns_of_abandoned_changes(tmp_path, monkeypatch, abandoned):
     monkeypatch.setattr(os, "getxattr", lambda _path, name: abandoned if name == device.ABANDONED else b"yes")
     monkeypatch.setattr(device, "mounts", lambda: [device.Mount(tmp_path, "dfs:/", "0", "")])
-    monkeypatch.setattr(device, "_unmount", lambda _path: 0)
-    device.unmount(tmp_path, warn=(warnings := []).append)
+    monkeypatch.setattr(device, "try_unmount", lambda _path: 0)
+    control.unmount(tmp_path, warn=(warnings := []).append)
     assert ["'/draft'" in text for text in warnings] == [True] * bool(abandoned)

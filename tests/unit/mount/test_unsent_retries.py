@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from dfs.mount import unsent
+from dfs.mount.unsent import retries as unsent
 
 
 @pytest.mark.parametrize(
