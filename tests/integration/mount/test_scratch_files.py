@@ -65,7 +65,7 @@ class Editor:
 
 @pytest.fixture(params=[False, True], ids=["sync", "async"])
 def editor(cluster, other, request, tmp_path, monkeypatch):
-    monkeypatch.setattr("dfs.mount.cache.nodes.YOUNG_S", AGE_S)
+    monkeypatch.setattr("dfs.mount.cache.node.YOUNG_S", AGE_S)
     made = Editor(cluster, other, f"/{tmp_path.name}", is_async=request.param)
     yield made
     made.server.filesystem.close()

@@ -24,7 +24,7 @@ TIME_LIMITS: Final = {
     "dfs.mount.feed.TIMEOUT_S": FEED_TIMEOUT_S,
     "dfs.master.files.recent_changes.SUBSCRIPTION_TIMEOUT_S": NEVER_S,
     "dfs.mount.cache.freshness.ANSWER_AGE_MAX_S": NEVER_S,
-    "dfs.mount.cache.nodes.YOUNG_S": NEVER_S,
+    "dfs.mount.cache.node.YOUNG_S": NEVER_S,
     "dfs.mount.handlers.names.LOOKUPS_WITHIN_S": 30.0,  # less than the machine's uptime, which a first lookup sees
     "dfs.mount.data.prefetch.AGE_MAX_S": NEVER_S,
     "dfs.mount.commit.file_commit.COMMIT_AFTER_S": NEVER_S,

@@ -8,7 +8,8 @@ import pytest
 from msgspec.structs import replace
 
 from dfs.errors import Conflict
-from dfs.mount.cache.nodes import NOWHERE, YOUNG_S, Nodes
+from dfs.mount.cache.node import YOUNG_S
+from dfs.mount.cache.nodes import NOWHERE, Nodes
 from dfs.mount.handover.records import make_memory
 from dfs.mount.handover.state import HandoverState
 from dfs.net.parts import FileStatus, Kind
