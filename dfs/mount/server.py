@@ -1,15 +1,18 @@
 """Reads FUSE requests, dispatches them to their handlers, and replies.
 
 Every request gets a reply, even after a bug, because a process that waits for one cannot be killed. Another thread
-reads from the kernel while a handler blocks, so slow requests delay neither other requests nor INTERRUPT. A process
-that is killed while it waits gets its reply immediately; its operation may still complete. dfs.mount.interrupts has the
-rules for other signals.
+reads from the kernel while a handler blocks (`dfs.mount.fuse.threads`), so slow requests delay neither other requests
+nor INTERRUPT. A process that is killed while it waits gets its reply immediately (`dfs.mount.waiting_requests`).
+
+After a restart of the daemon, the kernel *resends* the requests that have no reply. The earlier daemon may have
+executed them, so each request that changes something runs with a journal of its calls to the masters.
+
+Commands control the daemon by reading two special extended attributes, `RESTART` and `ABORT`.
 """
 
 import errno
 import math
 import os
-import sys
 import threading
 import time
 from collections import deque
@@ -20,30 +23,28 @@ from typing import Final
 
 from dfs import __version__
 from dfs.errors import DfsError, ProtocolError, is_out_of_space
-from dfs.mount.device import ABORT, ASKING_THREAD, RESTART, UNMOUNTERS, is_connected
+from dfs.mount.device import ABORT, RESTART, is_connected
 from dfs.mount.filesystem import Filesystem
 from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.credentials import may_control_mount
 from dfs.mount.fuse.error_numbers import error_number
+from dfs.mount.fuse.protocol import opcodes
 from dfs.mount.fuse.threads import RequestThreads
-from dfs.mount.interrupts import changes_nothing, is_exiting, is_interactive_shell, is_stopping, name_of
+from dfs.mount.interrupts import changes_nothing
+from dfs.mount.waiting_requests import WaitingRequests
 from dfs.runtime.log import get_logger
 from dfs.system.waits import Event
 
 CRASHES_MAX: Final = 8  # a request fails with EIO after this many daemons have died while handling it
 BULK_SIZE: Final = 128 * 1024  # bytes of a request or reply from which copying it in parallel is worth a thread switch
 TICK_S: Final = 1.0  # between checks for old dirty data
-UNMOUNT_S: Final = 3.0  # how long a request of umount(8) may take
 WATCH_S: Final = 0.05  # between checks of the signals of an interrupted process
-STOP_AFTER_S: Final = 1.0  # a request that has no reply this long after Ctrl-C is taken to wait for an outage
-SHELL_STOP_S: Final = 1.0  # for which the further reads of an interrupted shell fail; it acts on the signal after them
 # A program that goes on after EDQUOT, as `cp -r` does, would take half of the daemon's time at any cost per refusal.
 REFUSAL_PAUSE_S: Final = 0.01  # before such a reply
 PAUSED_THREADS_MAX: Final = 16  # further refusals have no pause
-FLUSH: Final = 25  # the opcode that releases a process's locks, so it is handled even for a killed one
-# RELEASE and RELEASEDIR, for which no process waits. Even a sequential program sends its next request while they are
-# handled, which is no reason to switch threads.
-_ASYNCHRONOUS: Final = frozenset({18, 29})
+# No process waits for these requests. Even a sequential program sends its next request while they are handled, which is
+# no reason to switch threads.
+_ASYNCHRONOUS: Final = frozenset({opcodes.RELEASE, opcodes.RELEASEDIR})
 _ENDED: Final = (errno.ENODEV, errno.ECONNABORTED, errno.EBADF)  # the file system is unmounted
 _TRANSIENT: Final = (errno.EINTR, errno.EAGAIN, errno.ENOENT)
 _PLAIN: Final = frozenset(  # the fast path: frequent requests that need no call journal unless they are resent
@@ -57,18 +58,17 @@ log = get_logger(__name__)
 def begin(fd: int, more: k.Feature = k.LOCKS) -> k.Feature:
     """Handle the INIT request, and return the negotiated features."""
     data = bytearray(k.REQUEST_SIZE_MAX)
-    while True:
-        size = os.readv(fd, [data])
-        header, body = k.parse(memoryview(data)[:size])
-        if not isinstance(body, k.Init):
-            raise ProtocolError("the kernel's first FUSE request is not INIT")
-        try:
-            features, answer = k.negotiate(body, more)
-        except DfsError:
-            os.writev(fd, k.failure(header.unique, errno.EPROTO))
-            raise
-        os.writev(fd, k.reply(header.unique, answer))
-        return features
+    size = os.readv(fd, [data])
+    header, body = k.parse(memoryview(data)[:size])
+    if not isinstance(body, k.Init):
+        raise ProtocolError("the kernel's first FUSE request is not INIT")
+    try:
+        features, answer = k.negotiate(body, more)
+    except DfsError:
+        os.writev(fd, k.failure(header.unique, errno.EPROTO))
+        raise
+    os.writev(fd, k.reply(header.unique, answer))
+    return features
 
 
 def notify(fd: int, parts: list[bytes | bytearray | memoryview]) -> None:
@@ -98,18 +98,16 @@ class Server:
     ) -> None:
         self._fd = fd
         self._filesystem = filesystem
-        self._restart, self._defer_abort, self._is_aborted = restart, defer_abort, False
+        self._restart = restart
+        self._defer_abort = defer_abort
+        self._is_aborted = False
         self._threads = RequestThreads(fd, self._serve)
-        self._waits = filesystem.waits
-        self._waiting, self._current = self._waits.callers, self._waits.current
-        self._interrupted: dict[int, float] = {}  # by request ID: when its process received a signal
-        self._bodies: dict[int, k.Body] = {}  # of the requests in `_waiting`
-        self._stopping_shells: dict[int, float] = {}  # by thread: until when its reads fail
+        self._waiting = WaitingRequests(filesystem.waits, self._send)
+        self._current = filesystem.waits.current  # tells a wait for an outage which request its thread handles
         self._has_ended = Event()
-        self._tick = Event()
-        self._seen: dict[int, tuple[float, str]] = {}  # by request ID: its first tick, and its thread's name
-        self._held: deque[bytes] = deque()
-        self._pauses = threading.Semaphore(PAUSED_THREADS_MAX)
+        self._tick = Event()  # wakes `run` early
+        self._held: deque[bytes] = deque()  # requests that were read before this server started
+        self._refusal_pauses = threading.Semaphore(PAUSED_THREADS_MAX)
 
     def start(self, *, is_successor: bool = False, held: Iterable[bytes] = ()) -> None:
         """Start serving, first the `held` requests. A successor has the kernel resend the unanswered requests."""
@@ -122,11 +120,11 @@ class Server:
         """Serve until the unmount, or for at most `wait_s`. Return whether the kernel has ended the connection."""
         until_s = time.monotonic() + wait_s
         while not self._has_ended.is_set() and time.monotonic() < until_s:
-            self._tick.wait(WATCH_S if self._interrupted else TICK_S)
+            self._tick.wait(WATCH_S if self._waiting.interrupted else TICK_S)
             self._tick.clear()
             try:
-                self._reply_to_interrupted()
-                self._reply_to_unmounting()
+                self._waiting.reply_to_interrupted()
+                self._waiting.reply_to_unmounting()
                 self._filesystem.commit_due()
             except Exception:  # background commits must continue after a bug
                 log.exception("mount_tick_failed")
@@ -148,11 +146,12 @@ class Server:
                 if error.errno not in _ENDED:
                     log.exception("mount_device_failed")
                 self._threads.end()
-                self._waiting.clear()
+                self._waiting.callers.clear()
                 self._has_ended.set()
                 self._tick.set()
                 return
-            opcode, uid = words[1], words[6]
+            opcode = words[k.OPCODE_WORD]
+            uid = words[k.UID_WORD]
             if opcode in k.NO_REPLY:  # these never block
                 self._handle(view[:size])
             elif self._threads.admit(uid):
@@ -170,21 +169,21 @@ class Server:
 
     def _enqueue(self, uid: int, data: memoryview) -> None:
         """Queue a request until a thread is free."""
-        unique, thread = int.from_bytes(data[8:16], sys.byteorder), int.from_bytes(data[32:36], sys.byteorder)
-        copy = memoryview(bytes(data))
+        unique = k.unique_of(data)
+        copy = memoryview(bytes(data))  # the next request overwrites `data`
         with suppress(ProtocolError):  # `_handle` reports it
-            body = k.parse(copy)[1]
+            _, body = k.parse(copy)
             if self._is_aborted or _is_abort(body):  # neither blocks
                 self._handle(copy)
                 return
-            self._bodies[unique] = body
-        self._waiting[unique] = thread
+            self._waiting.bodies[unique] = body
+        self._waiting.callers[unique] = k.pid_of(copy)
         self._threads.submit(uid, partial(self._handle_queued, unique, copy))
 
     def _handle_queued(self, unique: int, data: memoryview) -> None:
-        self._bodies.pop(unique, None)
-        is_wanted = unique in self._waiting  # else its process was killed
-        if is_wanted or int.from_bytes(data[4:8], sys.byteorder) == FLUSH:
+        """Handle a queued request, unless its process was killed. FLUSH is always handled, to release its locks."""
+        self._waiting.bodies.pop(unique, None)
+        if unique in self._waiting.callers or k.opcode_of(data) == opcodes.FLUSH:
             self._handle(data)
 
     # --- one request ----------------------------------------------------------------------------------------
@@ -193,17 +192,18 @@ class Server:
         """Handle one request. Never raises."""
         try:
             header, body = k.parse(data)
-            if type(body) in _PLAIN and header.unique < k.RESENT:
+            is_resent = header.unique >= k.RESENT
+            if type(body) in _PLAIN and not is_resent:
                 self._dispatch(header, body)
             elif isinstance(body, k.Forget):
                 self._filesystem.forget(body)
             elif isinstance(body, k.Interrupt):
                 self._filesystem.interrupt(body.unique)
-                self._interrupted[body.unique] = time.monotonic()
+                self._waiting.interrupted[body.unique] = time.monotonic()
                 self._tick.set()
             elif _is_abort(body):
                 self._abort_for(header)
-            elif header.unique & k.RESENT:
+            elif is_resent:
                 with self._filesystem.recording(header, body) as crash_count:
                     self._handle_resent(header, body, crash_count)
             elif isinstance(body, k.GetXattr) and body.name == RESTART:
@@ -216,13 +216,13 @@ class Server:
                 log.error("mount_request_not_understood", reason=error.message)
             else:
                 log.exception("mount_request_crashed")
-            if len(data) >= k.HEADER_SIZE and int.from_bytes(data[4:8], sys.byteorder) not in k.NO_REPLY:
-                self._send(k.failure(int.from_bytes(data[8:16], sys.byteorder), errno.EIO))
+            if len(data) >= k.HEADER_SIZE and k.opcode_of(data) not in k.NO_REPLY:
+                self._send(k.failure(k.unique_of(data), errno.EIO))
 
     def _handle_resent(self, header: k.Header, body: k.Body, crash_count: int) -> None:
         """Handle a resent request, which an earlier daemon may have executed."""
-        self._interrupted[header.unique] = time.monotonic()  # that daemon may have received its INTERRUPT
-        if isinstance(body, k.GetXattr) and body.name == RESTART:
+        self._waiting.interrupted[header.unique] = time.monotonic()  # that daemon may have received its INTERRUPT
+        if isinstance(body, k.GetXattr) and body.name == RESTART:  # it has caused the restart, which is complete
             self._send(k.reply(header.unique, f"{__version__} {os.getpid()}".encode()))
         elif crash_count >= CRASHES_MAX:
             log.error("mount_request_refused", request=type(body).__name__, reason=f"{crash_count} daemons crashed")
@@ -252,10 +252,9 @@ class Server:
         if not may_control_mount(header) or self._defer_abort is None:
             self._send(k.failure(header.unique, errno.EPERM))
             return
-        log.warning("mount_aborted", uid=header.uid, failed_calls=len(self._waiting))
+        log.warning("mount_aborted", uid=header.uid, failed_calls=len(self._waiting.callers))
         self._is_aborted = True
-        for unique in tuple(self._waiting):
-            self._fail(unique, errno.ENOTCONN)
+        self._waiting.fail_all(errno.ENOTCONN)
         if self._filesystem.unsent_paths():
             self._defer_abort(header.unique)
         else:
@@ -264,29 +263,31 @@ class Server:
         self._tick.set()
 
     def _dispatch(self, header: k.Header, body: k.Body) -> None:
+        """Run the handler of a request, and reply with its result or its error."""
         handler = self._filesystem.handlers.get(type(body))
         if handler is None:
-            self._send(k.failure(header.unique, 0 if isinstance(body, k.Destroy) else errno.ENOSYS))
+            number = 0 if isinstance(body, k.Destroy) else errno.ENOSYS  # DESTROY succeeds without any work
+            self._send(k.failure(header.unique, number))
             return
-        self._waiting[header.unique], self._bodies[header.unique] = header.pid, body
-        self._current.request = 0 if header.opcode in _ASYNCHRONOUS else header.unique
+        is_asynchronous = header.opcode in _ASYNCHRONOUS
+        waiting = self._waiting
+        waiting.callers[header.unique] = header.pid
+        waiting.bodies[header.unique] = body
+        self._current.request = 0 if is_asynchronous else header.unique
         try:
             if self._is_aborted:  # only now, so that either this or `_abort_for` fails the request
                 raise OSError(errno.ENOTCONN, "the mount was aborted")
-            if (
-                (until_s := self._stopping_shells.get(header.pid))
-                and time.monotonic() < until_s
-                and changes_nothing(body)
-            ):
+            stopped_until_s = waiting.stopping_shells.get(header.pid)
+            if stopped_until_s and time.monotonic() < stopped_until_s and changes_nothing(body):
                 raise OSError(errno.EIO, "the shell was interrupted")  # it could repeat the call after EINTR
             answer = handler(header, body)
         except (DfsError, OSError) as error:
             number = error_number(error)
-            record = log.warning if is_out_of_space(error) else log.debug  # ENOSPC cannot say who can free space
-            record("mount_request_failed", request=type(body).__name__, number=number, reason=str(error))
-            if number == errno.EDQUOT and self._pauses.acquire(blocking=False):
+            write_log = log.warning if is_out_of_space(error) else log.debug  # ENOSPC cannot say who can free space
+            write_log("mount_request_failed", request=type(body).__name__, number=number, reason=str(error))
+            if number == errno.EDQUOT and self._refusal_pauses.acquire(blocking=False):
                 time.sleep(REFUSAL_PAUSE_S)
-                self._pauses.release()
+                self._refusal_pauses.release()
             self._threads.resume_reading()
             self._send(k.failure(header.unique, number))
             return
@@ -295,14 +296,16 @@ class Server:
             self._send(k.failure(header.unique, errno.EIO))
             return
         finally:
-            is_wanted = self._waiting.pop(header.unique, None) is not None
-            del self._bodies[header.unique]
+            is_unanswered = waiting.callers.pop(header.unique, None) is not None
+            del waiting.bodies[header.unique]
         if answer is None:  # a blocked lock request; the lock thread replies
             return
         reply = k.reply(header.unique, *answer)
-        if header.opcode not in _ASYNCHRONOUS and header.size + (body.size if type(body) is k.Read else 0) < BULK_SIZE:
+        read_size = body.size if type(body) is k.Read else 0
+        if not is_asynchronous and header.size + read_size < BULK_SIZE:
             self._threads.resume_reading()  # before the reply, or the caller's next request would wake another thread
-        if not is_wanted or not self._send(reply):
+        is_delivered = is_unanswered and self._send(reply)
+        if not is_delivered:
             self._threads.pause_reading()
             self._filesystem.undo(header, body, answer)
 
@@ -314,51 +317,11 @@ class Server:
             if error.errno in (errno.ENOENT, *_ENDED):
                 return False
             log.exception("mount_answer_refused", size=sum(map(len, parts)))
-            unique = int.from_bytes(parts[0][8:16], sys.byteorder)
-            if len(parts) > 1:
-                self._send(k.failure(unique, errno.EIO))
+            reply_header, *body_parts = parts
+            if body_parts:  # otherwise the refused reply may be this error itself
+                self._send(k.failure(k.unique_of(reply_header), errno.EIO))
             return False
         return True
-
-    # --- requests that stop waiting --------------------------------------------------------------------------
-
-    def _reply_to_interrupted(self) -> None:
-        """Reply with EINTR to the requests that a signal ends.
-
-        A process outside the daemon's PID namespace cannot be inspected, so any signal ends its wait for an outage.
-        """
-        self._stopping_shells = {one: end_s for one, end_s in self._stopping_shells.items() if end_s > time.monotonic()}
-        for unique, since_s in tuple(self._interrupted.items()):
-            thread = self._waiting.get(unique)
-            if thread is None:  # already answered, or not registered yet
-                if time.monotonic() - since_s > TICK_S:
-                    self._interrupted.pop(unique, None)
-            elif is_exiting(thread) or (not thread and unique < k.RESENT and self._waits.is_waiting):
-                self._interrupted.pop(unique, None)
-                self._fail(unique, errno.EINTR)
-            elif time.monotonic() - since_s >= STOP_AFTER_S and self._is_reading(unique) and is_stopping(thread):
-                self._interrupted.pop(unique, None)
-                if is_interactive_shell(thread):
-                    self._stopping_shells[thread] = time.monotonic() + SHELL_STOP_S
-                self._fail(unique, errno.EINTR)
-
-    def _is_reading(self, unique: int) -> bool:
-        body = self._bodies.get(unique)
-        return body is not None and changes_nothing(body)
-
-    def _reply_to_unmounting(self) -> None:
-        """Keep an outage from blocking a process that is about to unmount, whatever its request waits behind."""
-        now_s, waiting = time.monotonic(), tuple(self._waiting.items())
-        self._seen = {unique: self._seen.get(unique) or (now_s, name_of(thread)) for unique, thread in waiting}
-        for unique, (seen_s, name) in self._seen.items():
-            is_late = name in UNMOUNTERS and now_s - seen_s >= UNMOUNT_S
-            if is_late or (name == ASKING_THREAD and self._waits.is_waiting):
-                self._fail(unique, errno.ETIMEDOUT)
-
-    def _fail(self, unique: int, number: int) -> None:
-        """Reply before the handler has returned."""
-        if self._waiting.pop(unique, None) is not None:
-            self._send(k.failure(unique, number))
 
 
 def _is_abort(body: k.Body) -> bool:
