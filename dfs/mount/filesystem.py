@@ -1,7 +1,14 @@
-"""A mounted directory of the cluster: assembles the handlers for all FUSE requests."""
+"""A mounted directory of the cluster: assembles the handlers for all FUSE requests, and shuts them down.
+
+`Filesystem` creates the parts of one daemon: the node table and the change feed, the handlers for names, directories,
+file data, attributes and locks, and the lease that keeps open files alive. `dfs.mount.server` reads the requests, and
+calls the handlers.
+
+A *successor* is a daemon that takes over a running mount after a restart. Each part restores itself from the *handover
+state*, which the earlier daemon has left in shared memory.
+"""
 
 import os
-import struct
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
@@ -41,6 +48,8 @@ from dfs.mount.write_back.sender import Sender
 from dfs.net.messages import KeyRights
 from dfs.net.parts import Kind
 
+type _Answer = tuple[bytes | bytearray | memoryview, ...]  # the parts of the body of a reply
+
 _MUTATING: Final = frozenset(
     {
         k.Allocate,
@@ -60,10 +69,10 @@ _MUTATING: Final = frozenset(
     }
 )
 _DELETING: Final = (k.CreateTemporary, k.Rename, k.Unlink)  # can leave an open file without a name
-_NOT_RECORDED: Final = nullcontext(0)
-_ID: Final = struct.Struct("=Q")
-# Requests whose replies reference a node, and those whose replies contain a handle:
+_NOT_RECORDED: Final = nullcontext(enter_result=0)
+# The requests whose replies add a reference to a node:
 _REFERENCING: Final = (k.Lookup, k.Create, k.CreateTemporary, k.Link, k.MakeDirectory, k.MakeNode, k.MakeSymlink)
+# The requests whose replies contain a handle, each with the request that closes it:
 _OPENING: Final = {
     k.Open: k.Release,
     k.Create: k.Release,
@@ -99,35 +108,30 @@ class Filesystem:
         """
         handover = handover or HandoverState()
         inherited = handover.mount_info()
+        is_successor = inherited is not None
         info = inherited or _describe(client, path, features, is_hard=is_hard)
         features = k.Feature(info.features)
-        self._calls, self.waits = handover.calls, client.waits
+        self._calls = handover.calls
+        self._delegation_calls = client.delegations
+        self.waits = client.waits
         self.waits.is_hard = info.is_hard
-        self._nodes = Nodes(info.root, handover, is_successor=inherited is not None)
-        if inherited is None:
+
+        # The caches, and what keeps them current
+        self._nodes = Nodes(info.root, handover, is_successor=is_successor)
+        if not is_successor:
             handover.save_mount_info(info)
             client.keep_open((), client.core.timeout_s)
         self._ctimes = client.ctimes
         self._ctimes.attach(self._nodes)
-        self._contents: dict[Node, Content] = {}
+        self._contents: dict[Node, Content] = {}  # of the open files
         self._grants = MountGrants(client, handover, info)
-        self._feed = ChangeFeed(client, self._nodes, notify, self._grants.expire)
+        self._feed = ChangeFeed(client, self._nodes, notify, on_gap=self._grants.expire)
         self._write_back = client.write_back
         if is_async:
-            self._enable_write_back(client, handover, info, memory_size, pods)
-        metadata = ObjectMetadata(client, self._nodes, handover.calls)
-        names = Names(
-            client,
-            self._nodes,
-            self._contents,
-            self._feed.expire,
-            lambda directory: self._feed.invalidate([(directory.inode, "", 0)]),
-            handover,
-            self._grants,
-            metadata,
-            caches_absence=not has_close_to_open,
-            is_spent=lambda parent, name: is_spent_journal(self._holder, parent, name),
-        )
+            self._enable_write_back(client, handover, info, memory_size=memory_size, pods=pods)
+
+        # Names, open directories and open files
+        names = self._make_names(client, handover, caches_absence=not has_close_to_open)
         self._directories = OpenDirectories(client, self._nodes, names, handover, notify)
         self._files = OpenFiles(
             client,
@@ -143,18 +147,14 @@ class Filesystem:
             pods=pods,
             has_direct_writes=k.Feature.DIRECT_IO_ALLOW_MMAP in features,
         )
-        self._delegation_calls = client.delegations
-        # This comes before any commit, which may need its token.
+        # The holder of locks and delegations comes before any commit, which may need its fencing token.
         self._holder = DelegatingHolder(client, handover, self._files, self._may_write, self._grants.refresh)
         self._unanswered = self._restore_handles(handover)
         self._lease = OpenFileLease(client, handover.lease_id(), self._open_nodes, self._nodes.unlinked)
-        self._lease.start(is_renewed=inherited is None)
-        if k.Feature.HAS_EXPIRE_ONLY in features:
-            if inherited is None:  # a successor does not wait for the cluster
-                self._feed.subscribe()
-            self._feed.start()
-        self._grants.start(self._follow_grants, has_feed=k.Feature.HAS_EXPIRE_ONLY in features)
-        self._evictor = Evictor(self._nodes, notify, cached_inodes)
+        self._start_background_work(is_successor=is_successor, has_feed=k.Feature.HAS_EXPIRE_ONLY in features)
+        self._evictor = Evictor(self._nodes, notify, limit=cached_inodes)
+
+        # The table of handlers. The lock handlers come last, because they wrap some of the others.
         io = FileIo(client, self._nodes, names, self._files, handover)
         attributes = AttributeRequests(
             self._nodes, names, self._files, io, self._contents, shows_s3_metadata=shows_s3_metadata
@@ -173,16 +173,41 @@ class Filesystem:
             flush=client.flush,
             contents=self._contents,
             handover=handover,
-            inherited=None if inherited is None else client.held_locks,
+            inherited=client.held_locks if is_successor else None,
             sizes=sizes,
             waits=self.waits,
         )
         self.handlers |= self._locks.handlers
         self._holder.start()
 
+    def _make_names(self, client: MountClient, handover: HandoverState, *, caches_absence: bool) -> Names:
+        metadata = ObjectMetadata(client, self._nodes, handover.calls)
+        return Names(
+            client,
+            self._nodes,
+            contents=self._contents,
+            expire=self._feed.expire,
+            invalidate=lambda directory: self._feed.invalidate_directories([directory]),
+            handover=handover,
+            grants=self._grants,
+            metadata=metadata,
+            caches_absence=caches_absence,
+            is_spent=lambda parent, name: is_spent_journal(self._holder, parent, name),  # `_holder` is created later
+        )
+
+    def _start_background_work(self, *, is_successor: bool, has_feed: bool) -> None:
+        """Start renewing the lease of the open files, and following the change feed and the grants."""
+        self._lease.start(is_renewed=not is_successor)
+        if has_feed:
+            if not is_successor:  # a successor does not wait for the cluster
+                self._feed.subscribe()
+            self._feed.start()
+        self._grants.start(self._follow_grants, has_feed=has_feed)
+
     def _enable_write_back(
-        self, client: MountClient, handover: HandoverState, info: MountNote, memory_size: int, pods: Pods
+        self, client: MountClient, handover: HandoverState, info: MountNote, *, memory_size: int, pods: Pods
     ) -> None:
+        """Let the mount defer its changes in the directories that the masters delegate to it."""
         rejections = Rejections(handover, self._nodes)
         sender = Sender(client.core, handover, rejections, info.chunk_size, self._feed.invalidate)
         if handover.is_unmounted:
@@ -196,51 +221,73 @@ class Filesystem:
         return node is None or self._grants.has(node, KeyRights.READ | KeyRights.APPEND)
 
     def _follow_grants(self) -> None:
+        """React to a change of the grants, on which the fencing token and the owners shown depend."""
         self._delegation_calls.grant_changes += 1
         self._feed.invalidate_all()
 
     def _wrapped(self, handlers: dict[type[k.Body], Handler]) -> dict[type[k.Body], Handler]:
-        """Add the caller's UID, fencing, revealing, the lease of unlinked files and the reports of rejected changes."""
-        handlers |= {body: partial(run_as_caller, handlers[body]) for body in (*_MUTATING, k.Open, k.Write)}
-        handlers |= {body: partial(self._mutate, handlers[body]) for body in _MUTATING}
-        handlers |= {body: _followed(handlers[body], self._lease.note_deletion) for body in _DELETING}
-        if self._write_back.is_enabled:
+        """Wrap the handlers of changes in the steps that they share, from the innermost to the outermost."""
+        for request in (*_MUTATING, k.Open, k.Write):  # attribute the change to the caller's UID
+            handlers[request] = partial(run_as_caller, handlers[request])
+        for request in _MUTATING:
+            handlers[request] = partial(self._mutate, handlers[request])
+        for request in _DELETING:  # the lease must cover a file that is open without a name
+            handlers[request] = _followed_by(handlers[request], self._lease.note_deletion)
+        if self._write_back.is_enabled:  # report the deferred changes that the masters have rejected
             reports = RejectionReports(self._write_back.sender.rejections, self._nodes, self._contents, self._calls)
             handlers |= reports.around(handlers, _MUTATING)
         return handlers
 
-    def _mutate(
-        self, handler: Handler, header: k.Header, body: k.Body
-    ) -> tuple[bytes | bytearray | memoryview, ...] | None:
-        """Run a handler whose mutations depend on the locks of the caller's session. Whether it succeeds or fails,
-        reveal the earlier changes of other clients in its directories."""
-        token = current_change.set(Scope(None, Sessions(session_of(header.pid))))  # as `changing`, which is slower
+    def _mutate(self, handler: Handler, header: k.Header, body: k.Body) -> _Answer | None:
+        """Run a handler whose mutations are fenced by the locks of the caller's session.
+
+        Whether it succeeds or fails, reveal the earlier changes of other clients in its directories.
+        """
+        # This is the context manager `changing`, inlined for speed.
+        scope = Scope(None, Sessions(session_of(header.pid)))
+        token = current_change.set(scope)
         try:
             return handler(header, body)
         finally:
             current_change.reset(token)
-            if behind := self._ctimes.behind:
-                held = header.node, body.new_parent if isinstance(body, k.Rename) else 0
-                if directories := [node for one in held if (node := behind.pop(one, None)) is not None]:
-                    self._feed.reveal(directories, header)
+            if self._ctimes.behind:
+                self._reveal_remote_changes(header, body)
+
+    def _reveal_remote_changes(self, header: k.Header, body: k.Body) -> None:
+        """Update the caches of those directories of a request that another client has changed before it."""
+        node_ids = [header.node]
+        if isinstance(body, k.Rename):
+            node_ids.append(body.new_parent)
+        directories = []
+        for node_id in node_ids:
+            directory = self._ctimes.behind.pop(node_id, None)
+            if directory is not None:
+                directories.append(directory)
+        if directories:
+            self._feed.reveal(directories, header)
 
     def _restore_handles(self, handover: HandoverState) -> dict[int, int]:
         """Reopen the previous daemon's handles. Return them by the request that opened each, which may be resent."""
-        files, handles = [], {}
+        files = []
+        handle_by_request = {}
         for record, note in handover.handles():
-            if (node := self._nodes.get(note.node)) is None:
+            node = self._nodes.get(note.node)
+            if node is None:
                 handover.records.drop([record.slot])
                 continue
-            handles[record.extra] = record.key
-            if note.status is None:
+            handle_by_request[record.extra] = record.key  # the record's key is the handle, and its extra the request ID
+            if note.status is None:  # only a file has one
                 self._directories.restore(node, record)
             else:
                 files.append((node, record, note))
         self._files.restore(files)
-        return handles
+        return handle_by_request
 
     def _open_nodes(self) -> set[Node]:
+        """Return the nodes that the lease must keep. The collections are copied, because other threads change them."""
         return {*tuple(self._contents), *self._directories.nodes(), *tuple(self._nodes.unlinked)}
+
+    # --- for the server -------------------------------------------------------------------------------------
 
     def recording(self, header: k.Header, body: k.Body) -> AbstractContextManager[int]:
         """Journal the calls that a request makes until it is answered. Yield how many earlier daemons started it."""
@@ -250,7 +297,8 @@ class Filesystem:
 
     def prepare_resent(self, header: k.Header) -> None:
         """Close the handle that the previous daemon opened for a request without replying, if any."""
-        if (handle := self._unanswered.pop(header.unique & ~k.RESENT, None)) is not None:
+        handle = self._unanswered.pop(header.unique & ~k.RESENT, None)
+        if handle is not None:  # it is of a file or of a directory; the other handler ignores it
             self._files.handlers[k.Release](header, k.Release(handle))
             self._directories.handlers[k.ReleaseDirectory](header, k.ReleaseDirectory(handle))
 
@@ -263,23 +311,26 @@ class Filesystem:
         """Handle a signal to the process that waits for a request."""
         self._locks.interrupt(unique)
 
-    def undo(self, header: k.Header, body: k.Body, answer: tuple[bytes | bytearray | memoryview, ...]) -> None:
+    def undo(self, header: k.Header, body: k.Body, answer: _Answer) -> None:
         """Forget the size, the handle and the references in a reply that a killed process did not receive."""
-        if (resized := self._nodes.get(_resized_node(header, body, answer))) is not None:
+        resized = self._nodes.get(_resized_node(header, body, answer))
+        if resized is not None:
             resized.kernel_size.forget()
         if type(body) in _OPENING:
-            (handle,) = _ID.unpack_from(answer[-1])
+            handle = k.handle_of(answer[-1])  # in the reply to CREATE, it follows the entry
             release = _OPENING[type(body)]
             self.handlers[release](header, release(handle))
         if isinstance(body, _REFERENCING):
-            self._nodes.forget(_ID.unpack_from(answer[0])[0], 1)
+            self._nodes.forget(k.node_of(answer[0]), count=1)
         if isinstance(body, k.ReadDirectory) and body.is_plus:
             for entry in answer:
-                self._nodes.forget(_ID.unpack_from(entry)[0], 1)
+                self._nodes.forget(k.node_of(entry), count=1)
 
     def commit_due(self) -> None:
         """Start background commits of old dirty data."""
         self._files.commit_due()
+
+    # --- unmounting -----------------------------------------------------------------------------------------
 
     def commit_quietly(self) -> None:
         """Try to store all changes, without ending any lock or lease. What fails stays in the handover state."""
@@ -292,8 +343,10 @@ class Filesystem:
     def unsent_paths(self) -> list[str]:
         """Return the cluster paths of the files and deferred changes that the masters do not have."""
         dirty = [content.node.shown_path for content in tuple(self._contents.values()) if content.is_dirty]
-        moved = *self._files.copies.unsent_paths(), *self._write_back.unsent_paths()  # last, because data moves there
-        return sorted({*dirty, *moved})
+        # These two are read last, because dirty data moves there and would otherwise be missed.
+        copied = self._files.copies.unsent_paths()
+        deferred = self._write_back.unsent_paths()
+        return sorted({*dirty, *copied, *deferred})
 
     def close(self) -> None:
         """Try once to store all changes. What is left stays in the handover state, and so do the locks."""
@@ -311,7 +364,7 @@ class Filesystem:
                 self._holder.close()
 
 
-def _resized_node(header: k.Header, body: k.Body, answer: tuple[bytes | bytearray | memoryview, ...]) -> int:
+def _resized_node(header: k.Header, body: k.Body, answer: _Answer) -> int:
     """Return the ID of the node whose cached size the kernel sets when it receives a reply, or 0."""
     match body:
         case k.Write() | k.Allocate() | k.SetAttributes():
@@ -321,14 +374,14 @@ def _resized_node(header: k.Header, body: k.Body, answer: tuple[bytes | bytearra
         case k.Open() if body.flags & os.O_TRUNC:
             return header.node
         case k.Create() if body.flags & os.O_TRUNC:
-            return int(_ID.unpack_from(answer[0])[0])
+            return k.node_of(answer[0])
     return 0
 
 
-def _followed(handler: Handler, after: Callable[[], None]) -> Handler:
+def _followed_by(handler: Handler, after: Callable[[], None]) -> Handler:
     """Return a handler that calls `after` if it succeeds."""
 
-    def handle(header: k.Header, body: k.Body) -> tuple[bytes | bytearray | memoryview, ...] | None:
+    def handle(header: k.Header, body: k.Body) -> _Answer | None:
         answer = handler(header, body)
         after()
         return answer
@@ -346,6 +399,9 @@ def _describe(client: MountClient, path: str, features: k.Feature, *, is_hard: b
         raise InvalidArgument(f"{path!r} is a file; only a directory can be mounted")
     keep_directory(client.core, root.path)
     status = client.cluster_status()
-    is_hard = status.has_hard_mounts if is_hard is None else is_hard
+    if is_hard is None:
+        is_hard = status.has_hard_mounts
     info = MountNote(root, status.chunk_size, features.value, has_inodes=True, is_hard=is_hard)
-    return with_key(info, client, client.keys.own()) if client.access.uses_key else info
+    if client.access.uses_key:
+        return with_key(info, client, client.keys.own())
+    return info

@@ -1,5 +1,7 @@
 """Follows the grants of a mount's access key, which can change while it is mounted.
 
+A grant gives the key rights, such as list, read and write, on one directory tree.
+
 The masters decide every request. The mount needs the grants to show owners, and to refuse data at once that the masters
 would deny only at its commit. Each change of a grant is a gap in the change feed, after which the key is fetched again.
 
@@ -29,41 +31,51 @@ from dfs.system.waits import Event
 
 POLL_S: Final = 1.0  # after a failure, and on a kernel without support for the change feed
 _LIST: Final = int(KeyRights.LIST)
+_ALL_RIGHTS: Final = ~KeyRights(0)
 
 
 def with_key(info: MountNote, client: MountClient, key: KeyRecord) -> MountNote:
     """Return the description of a mount with the owners and rights of a key."""
     directories: list[FileStatus] = []
-    for grant in key.grants if OwnerMap.maps_directories(key) else ():
-        with suppress(AccessDenied, *GONE):
-            directories.append(client.lookup(grant.path))
-    owners, is_append_only = OwnerMap.for_key(key, directories), not key.grants.rights & KeyRights.WRITE
+    if OwnerMap.maps_directories(key):
+        for grant in key.grants:
+            with suppress(AccessDenied, *GONE):
+                directories.append(client.lookup(grant.path))
+    owners = OwnerMap.for_key(key, directories)
+    is_append_only = not key.grants.rights & KeyRights.WRITE
     return replace(info, owners=owners, is_append_only=is_append_only, grants=tuple(key.grants))
 
 
 class MountGrants:
-    """Thread-safe. A mount with the cluster secret has all rights."""
+    """The current rights and owners of a mount. Thread-safe. A mount with the cluster secret has all rights."""
 
     def __init__(self, client: MountClient, handover: HandoverState, info: MountNote) -> None:
-        self._client, self._handover = client, handover
+        self._client = client
+        self._handover = handover
         self.has_key = info.owners is not None
         self._key: KeyRecord | None = None
         self._asked_s = 0.0  # when `_key` was requested
-        self._lock, self._is_due, self._is_closed = threading.Lock(), Event(), False
+        self._lock = threading.Lock()
+        self._is_due = Event()  # wakes the background thread
+        self._is_closed = False
         self._on_change: Callable[[], None] = lambda: None
         self._use(info)
 
     def _use(self, info: MountNote) -> None:
-        rights = ~KeyRights.WRITE if info.is_append_only else ~KeyRights(0)
-        self._info, self.owners = info, info.owners or OwnerMap()
-        self._grants = Grants(info.grants or [KeyGrant(ROOT, int(rights))], shows_ancestors=False)
+        """Take the owners and the grants from the description of the mount."""
+        default_rights = ~KeyRights.WRITE if info.is_append_only else _ALL_RIGHTS
+        grants = info.grants or [KeyGrant(ROOT, int(default_rights))]
+        self._info = info
+        self.owners = info.owners or OwnerMap()
+        self._grants = Grants(grants, shows_ancestors=False)
         self._lists_all = bool(self._grants.least_rights() & KeyRights.LIST)
 
     def has(self, node: Node, right: KeyRights) -> bool:
         """Return whether the key seems to have rights on a node, under one of its cached names."""
         if not self.has_key:
             return True
-        grants, path = self._grants, node.cached_path()
+        grants = self._grants
+        path = node.cached_path()
         held = grants.rights_at(path) if path else grants.rights  # a file handle has no path
         if held & _LIST and held & int(right) == right:
             return True
@@ -84,14 +96,21 @@ class MountGrants:
                 raise AccessDenied(f"a mount needs the list right on {directory.shown_path!r}")
 
     def _is_unlisted(self, directory: Node, name: str) -> bool:
-        grants, path = self._grants, directory.cached_path()
+        """Return whether the key has rights in a directory but cannot list it, and no grant lies below the entry."""
+        grants = self._grants
+        path = directory.cached_path()
         held = grants.rights_at(path) if path else 0
-        return bool(held) and not held & _LIST and not grants.below(join(path, name))
+        if not held or held & _LIST:
+            return False
+        return not grants.below(join(path, name))
 
     def refresh(self) -> None:
         """Fetch the key, if the mount has one."""
         asked_s = time.monotonic()
-        if not self.has_key or (key := self._client.keys.own()) == self._key:
+        if not self.has_key:
+            return
+        key = self._client.keys.own()
+        if key == self._key:
             return
         info = with_key(self._info, self._client, key)
         with self._lock:
@@ -101,7 +120,8 @@ class MountGrants:
                 self._handover.save_mount_info(info)
                 self._use(info)
                 self._on_change()
-            self._key, self._asked_s = key, asked_s  # last, so that a concurrent call waits for `on_change`
+            self._key = key  # only now, so that a concurrent call waits for `on_change`
+            self._asked_s = asked_s
 
     def expire(self) -> None:
         """Fetch the key in the background."""
@@ -119,7 +139,9 @@ class MountGrants:
         self._is_due.set()
 
     def _run(self, has_feed: bool) -> None:
-        pause_s = None if has_feed else POLL_S
+        """Fetch the key after each `expire`. Poll for it after a failure, and if there is no change feed."""
+        normal_pause_s = None if has_feed else POLL_S
+        pause_s = normal_pause_s
         while True:
             self._is_due.wait(pause_s)
             self._is_due.clear()
@@ -127,6 +149,6 @@ class MountGrants:
                 return
             try:
                 self.refresh()
-                pause_s = None if has_feed else POLL_S
+                pause_s = normal_pause_s
             except DfsError:
                 pause_s = POLL_S

@@ -27,6 +27,8 @@ SHELLS: Final = frozenset({"ash", "bash", "busybox", "csh", "dash", "fish", "ksh
 OPENAT: Final = {"x86_64": 257, "aarch64": 56}  # the number of that system call
 # The kernel turns a fatal signal into SIGKILL, unless it dumps core or another signal is pending.
 _FATAL: Final = frozenset({signal.SIGKILL, signal.SIGTERM, signal.SIGQUIT, signal.SIGINT, signal.SIGHUP})
+_STOPPING: Final = frozenset({signal.SIGINT, signal.SIGHUP})  # Ctrl-C and a hangup
+_FLAGS_INDEX: Final = 6  # among the fields of /proc/PID/stat that follow the command name
 _READING: Final = frozenset(
     {k.Lookup, k.GetAttributes, k.ReadLink, k.OpenDirectory, k.ReadDirectory}
     | {k.Read, k.Seek, k.StatFs, k.GetXattr, k.ListXattr}
@@ -43,18 +45,19 @@ def changes_nothing(body: k.Body) -> bool:
 def is_exiting(thread: int) -> bool:
     """Return whether a local thread is being killed or has exited."""
     try:
-        flags = int(read_proc(thread, "stat").rpartition(")")[2].split()[6])
+        _, _, after_name = read_proc(thread, "stat").rpartition(")")
+        flags = int(after_name.split()[_FLAGS_INDEX])
         status = proc_status(thread)
         unhandled = _pending(status) - _signals(status["SigCgt"]) - _signals(status["SigIgn"])
         return bool(flags & EXITING or unhandled & _FATAL)
     except OSError, ValueError, IndexError, KeyError:
-        return thread > 0
+        return thread > 0  # it is gone, unless it is outside the daemon's PID namespace, where its ID is 0
 
 
 def is_stopping(thread: int) -> bool:
     """Return whether a local thread has yet to handle Ctrl-C or a hangup, and will not ignore the error."""
     with suppress(OSError, ValueError, KeyError):
-        if _pending(proc_status(thread)).isdisjoint((signal.SIGINT, signal.SIGHUP)):
+        if _pending(proc_status(thread)).isdisjoint(_STOPPING):
             return False
         program = _program(thread)
         is_python_opening = program.startswith("python") and _is_opening_file(thread)
@@ -63,8 +66,10 @@ def is_stopping(thread: int) -> bool:
 
 
 def _is_opening_file(thread: int) -> bool:
+    """Return whether a thread is in a call of openat(2) that does not ask for a directory."""
     number, _directory, _path, flags, *_ = read_proc(thread, "syscall").split()
-    return int(number) == OPENAT.get(os.uname().machine) and not int(flags, 16) & os.O_DIRECTORY
+    is_openat = int(number) == OPENAT.get(os.uname().machine)
+    return is_openat and not int(flags, base=16) & os.O_DIRECTORY
 
 
 def is_interactive_shell(thread: int) -> bool:
@@ -84,14 +89,17 @@ def name_of(thread: int) -> str:
 
 
 def _program(thread: int) -> str:
+    """Return the file name of a thread's executable."""
     return Path(f"/proc/{thread}/exe").readlink().name.removesuffix(" (deleted)")
 
 
 def _pending(status: dict[str, str]) -> set[int]:
     """Return the signals that a thread will get when its system call returns."""
-    return (_signals(status["SigPnd"]) | _signals(status["ShdPnd"])) - _signals(status["SigBlk"])
+    pending = _signals(status["SigPnd"]) | _signals(status["ShdPnd"])  # for the thread, and for its process
+    return pending - _signals(status["SigBlk"])
 
 
 def _signals(text: str) -> set[int]:
-    mask = int(text, 16)
-    return {number for number in range(1, mask.bit_length() + 1) if mask >> (number - 1) & 1}
+    """Parse a signal mask of /proc/PID/status, whose lowest bit is signal 1."""
+    mask = int(text, base=16)
+    return {number for number in range(1, mask.bit_length() + 1) if mask & (1 << (number - 1))}

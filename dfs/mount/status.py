@@ -1,4 +1,8 @@
-"""Helpers for `FileStatus`: revisions, open tails, times and the attributes that the kernel sees. No I/O."""
+"""What the mount derives from a `FileStatus`: revisions, open tails, times, and the attributes for the kernel. No I/O.
+
+The *tail* of a file is the chunk that takes record appends. While it is open, the file grows without a commit, so its
+revision number stays the same. The masters later *seal* the tail, which makes its records ordinary content.
+"""
 
 import os
 from collections.abc import Callable
@@ -36,6 +40,7 @@ class GrowingStatus(FileStatus, frozen=True, array_like=True, gc=False):
 
 
 def growing(status: FileStatus) -> GrowingStatus:
+    """Return a status that is marked as having an open tail."""
     return GrowingStatus(*astuple(status))
 
 
@@ -54,22 +59,40 @@ class LastRecord(NamedTuple):
 
     def is_in_tail_of(self, status: FileStatus) -> bool:
         """Return whether the record is in the open tail of a file: no seal has moved it, and no restore has lost it."""
-        is_sealed = status.version > self.tail_serial > 0
+        is_sealed = self.tail_serial > 0 and status.version > self.tail_serial
         return isinstance(status, GrowingStatus) and revision_of(status) >= self.revision and not is_sealed
 
 
 def with_mtime(new: NewAttributes, mtime_ns: int | None) -> NewAttributes:
     """Return `new` with this mtime, clamped to the range that the cluster stores. None removes the mtime."""
-    return replace(new, mtime_us=None, mtime_rest_ns=0) if mtime_ns is None else attributes.with_mtime(new, mtime_ns)
+    if mtime_ns is None:
+        return replace(new, mtime_us=None, mtime_rest_ns=0)
+    return attributes.with_mtime(new, mtime_ns)
 
 
 def attributes_of(status: FileStatus, inode: int, atime_ns: int | None = None) -> Attributes:
     """Return what stat(2) reports. The cluster stores no access time, so by default the mtime takes its place."""
     size = 0 if status.kind is Kind.DIRECTORY else status.size
     mtime_ns = status.mtime_us * 1000 + status.mtime_rest_ns
-    device = _device(dict(status.xattrs).get(DEVICE_XATTR, b"")) if status.xattrs else 0
-    times = mtime_ns if atime_ns is None else atime_ns, mtime_ns, status.ctime_us * 1000
-    fields = inode, size, *times, status.mode, status.link_count, status.uid, status.gid, device, status.hole_size
+    ctime_ns = status.ctime_us * 1000
+    if atime_ns is None:
+        atime_ns = mtime_ns
+    device = 0
+    if status.xattrs:
+        device = _device(dict(status.xattrs).get(DEVICE_XATTR, b""))
+    fields = (
+        inode,
+        size,
+        atime_ns,
+        mtime_ns,
+        ctime_ns,
+        status.mode,
+        status.link_count,
+        status.uid,
+        status.gid,
+        device,
+        status.hole_size,
+    )
     return tuple.__new__(Attributes, fields)  # faster than the generated constructor
 
 

@@ -1,4 +1,8 @@
-"""Notices from the ctime of a directory that another client has changed it before a call of this mount. No I/O."""
+"""Detects that another client has changed a directory before a call of this mount did. No I/O.
+
+The reply to a change has the ctime of each affected directory before and after the call. If the earlier one is not the
+last ctime that this mount knows, another client has changed the directory in between. Its caches are then *behind*.
+"""
 
 from collections.abc import Iterable
 
@@ -17,12 +21,17 @@ class DirectoryCtimes:
         self.behind: dict[int, Node] = {}
 
     def attach(self, nodes: Nodes) -> None:
+        """Start observing. The client makes its first calls before the node table exists."""
         self._nodes = nodes
 
     def observe(self, ctimes: Iterable[tuple[int, int, int]]) -> None:
         """Take in (inode, ctime before, ctime after) for the directories of a call. An unknown ctime is 0."""
-        for inode, before, after in ctimes:
-            if self._nodes is not None and (node := self._nodes.by_number(inode)) and node.kind is Kind.DIRECTORY:
-                if not before or before != node.known_ctime_us:
-                    self.behind[node.id] = node
-                node.known_ctime_us = after
+        if self._nodes is None:
+            return
+        for inode, before_us, after_us in ctimes:
+            node = self._nodes.by_number(inode)
+            if node is None or node.kind is not Kind.DIRECTORY:
+                continue
+            if not before_us or before_us != node.known_ctime_us:
+                self.behind[node.id] = node
+            node.known_ctime_us = after_us

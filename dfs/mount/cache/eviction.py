@@ -1,6 +1,7 @@
 """Bounds the node table, by asking the kernel to drop the inodes that it has not asked about for longest.
 
 A node is removed only when the kernel forgets it, so an inode that is in use stays, whatever the limit.
+Eviction runs in rounds, on a thread that starts when the table has grown beyond the limit.
 """
 
 import errno
@@ -28,51 +29,57 @@ class Evictor:
     """Keeps the nodes and the negative dentries at about `limit` in all. Thread-safe."""
 
     def __init__(self, nodes: Nodes, notify: Callable[[Notification], None], limit: int) -> None:
-        self._nodes, self._notify, self._limit = nodes, notify, limit
-        self._step = max(1, limit // ROUNDS_PER_LIMIT)
-        self._added = 0  # entries since the last round
+        self._nodes = nodes
+        self._notify = notify
+        self._limit = limit
+        self._round_size = max(1, limit // ROUNDS_PER_LIMIT)
+        self._added_count = 0  # entries since the last round
         self._can_prune = True  # until the kernel refuses
-        self._is_running = threading.Lock()
-        nodes.on_growth = self._count
+        self._running = threading.Lock()  # acquired to start the thread, which releases it when it ends
+        nodes.on_growth = self._count_new_entry
 
-    def _count(self) -> None:
-        """Count a new entry, and start a round if one is due. It blocks on requests, so it needs its own thread."""
-        self._added += 1
-        if self._is_due and self._is_running.acquire(blocking=False):
+    def _count_new_entry(self) -> None:
+        """Start a round if one is due. A round blocks on running requests, so it needs its own thread."""
+        self._added_count += 1
+        if self._is_due and self._running.acquire(blocking=False):
             try:
                 threading.Thread(target=self._run, name="dfs-mount-evictor", daemon=True).start()
             except RuntimeError:  # no more threads; the next entry tries again
-                self._is_running.release()
+                self._running.release()
 
     @property
     def _is_due(self) -> bool:
-        return self._added >= self._step and self._nodes.entry_count > self._limit
+        return self._added_count >= self._round_size and self._nodes.entry_count > self._limit
 
     def _run(self) -> None:
         try:
             while self._is_due:
-                self._added = 0
+                self._added_count = 0
                 self.run_once()
         except Exception:
             log.exception("mount_eviction_failed")
         finally:
-            self._is_running.release()
+            self._running.release()
 
     def run_once(self) -> None:
         """Ask the kernel to drop the oldest entries. Those that are in use become the newest."""
-        excess, now_s = self._nodes.entry_count - self._limit + self._step, time.monotonic()
+        excess = self._nodes.entry_count - self._limit + self._round_size
+        now_s = time.monotonic()
         victims = []
         for node in sorted(self._nodes.all(), key=attrgetter("replied_s")):
             if excess <= 0:
                 break
-            node.replied_s, excess = now_s, excess - len(node.absent)
-            for name in self._nodes.take_absent(node) if node.absent else ():
-                self._notify(k.invalidate_entry(node.id, name))
+            node.replied_s = now_s
+            if node.absent:
+                excess -= len(node.absent)
+                for name in self._nodes.take_absent(node):
+                    self._notify(k.invalidate_entry(node.id, name))
             if not node.is_open and not node.children and node.id != k.ROOT:
                 victims.append(node)
                 excess -= 1
-        if not (self._can_prune and self._prune(victims)):
-            self._can_prune = False
+        if self._can_prune:
+            self._can_prune = self._prune(victims)
+        if not self._can_prune:
             self._remove_dentries(victims)
 
     def _prune(self, victims: list[Node]) -> bool:
@@ -87,10 +94,15 @@ class Evictor:
         return True
 
     def _remove_dentries(self, victims: list[Node]) -> None:
-        """Remove dentries even if they are in use. That would break getcwd(3) in a directory, and detach a mount."""
-        mounted = mount_point_names()
+        """Remove the dentries of files, on a kernel that cannot prune.
+
+        The kernel removes a dentry even if it is in use. That would break getcwd(3) in a directory, and detach a mount
+        on the name, so both are skipped.
+        """
+        mount_points = mount_point_names()
         for node in victims:
-            if node.kind is not Kind.DIRECTORY and not node.is_open:
-                for parent, name in node.names():
-                    if name not in mounted:
-                        self._notify(k.invalidate_entry(parent.id, name, flags=0))
+            if node.kind is Kind.DIRECTORY or node.is_open:
+                continue
+            for parent, name in node.names():
+                if name not in mount_points:
+                    self._notify(k.invalidate_entry(parent.id, name, flags=0))

@@ -17,7 +17,8 @@ which it was *requested*. It reflects all changes that completed before then. Th
 While the feed is down, changes go unreported. Names and attributes then expire after `ANSWER_AGE_MAX_S`. Open files
 keep their revisions until the feed is back, so that programs can read and write during an outage of the masters.
 
-Times are those of `time.monotonic`.
+The change feed (`dfs.mount.feed`) reports the changes of other clients; a *gap* is a period whose changes it has lost.
+Times are those of `time.monotonic`, and `asked_s` is the time at which a reply was requested.
 """
 
 import math
@@ -50,14 +51,15 @@ class Freshness:
         self._tracked_s = math.inf  # since when the feed has had no gap
         self._gap_s = 0.0  # when the feed last failed or resumed
         self._resumed_s = 0.0  # when it last resumed
-        self._changed_s: dict[int, float] = {}  # by inode, also for those without a node
-        self._changed_floor_s = 0.0  # the same for all other inodes
+        self._changed_s: dict[int, float] = {}  # when each inode last changed, also for those without a node
+        self._changed_floor_s = 0.0  # when `_changed_s` was last emptied; it stands for all other inodes
 
     # --- events ---------------------------------------------------------------------------------------------
 
     def track(self, since_s: float) -> None:
         """Record a gap in the feed, after which it is complete from `since_s` on; `inf` while it is down."""
-        self._gap_s, self._tracked_s = time.monotonic(), since_s
+        self._gap_s = time.monotonic()
+        self._tracked_s = since_s
         self.interest = None
         if since_s != math.inf:
             self._resumed_s = self._gap_s
@@ -65,7 +67,8 @@ class Freshness:
     def inode_changed(self, inode: int) -> None:
         """Record a change that makes the status of an inode stale in all listings."""
         if len(self._changed_s) >= CHANGED_MAX:
-            self._changed_floor_s, self._changed_s = time.monotonic(), {}
+            self._changed_floor_s = time.monotonic()
+            self._changed_s = {}
         self._changed_s[inode] = time.monotonic()
 
     def last_change_s(self, inode: int) -> float:
@@ -90,8 +93,9 @@ class Freshness:
 
     def is_listed_current(self, asked_s: float, inode: int) -> bool:
         """Return whether the status of an inode may be taken from a listing that is itself current."""
-        if (interest := self.interest) is not None and asked_s < interest.since_s.get(inode, math.inf):
-            return False
+        interest = self.interest
+        if interest is not None and asked_s < interest.since_s.get(inode, math.inf):
+            return False  # the feed may have omitted a change since the request
         return asked_s >= self.last_change_s(inode)
 
     def is_tracked(self, asked_s: float, *nodes: Subject) -> bool:
@@ -133,4 +137,6 @@ def may_keep_pages(cached: Revision, current: Revision, *, is_dirty: bool) -> bo
 
     The status of a dirty file may predate a commit that has ended meanwhile.
     """
-    return cached != NO_REVISION and (current <= cached if is_dirty else current == cached)
+    if cached == NO_REVISION:
+        return False
+    return current <= cached if is_dirty else current == cached

@@ -1,5 +1,8 @@
 """The inodes whose changes the mount asks the leader for: those of its nodes and of the entries that it has listed.
 
+The leader keeps this set as a *watch*, and the change feed omits the changes of all other inodes. The changes in the
+feed are numbered; such a number is a *position*.
+
 An inode is registered after a reply about it has arrived, and the feed may have omitted a change in between. The
 registration therefore names a position in the feed that precedes the request, and the leader replays from there.
 """
@@ -19,17 +22,21 @@ class Interest:
     """The watched inodes from one gap in the feed to the next. Thread-safe. Times are those of `time.monotonic`."""
 
     def __init__(self, feed: int, last: int, on_pending: Callable[[], None]) -> None:
-        """The mount has received all changes up to `last`. `on_pending` is called when there is work for `take`."""
-        self.feed = feed
+        """Begin with no inodes, after the mount has received all changes up to the position `last`.
+
+        `on_pending` is called when there is work for `take`.
+        """
+        self.feed = feed  # the ID of the leader's feed
         self.watch = 0  # the leader's ID for this set; 0 if it has none
         # By inode: the feed reports every change that is missing from a reply that was requested at or after this time.
         self.since_s: dict[int, float] = {}
         self._on_pending = on_pending
         self._lock = threading.Lock()
-        self._positions = deque([(ALWAYS, last)], POSITIONS_MAX)  # a time, and a change that was complete by then
-        self._floor_s = ALWAYS
-        self._pending: list[int] = []  # not yet registered
-        self._pending_after = last
+        # Oldest first: a time, and the position up to which all requests from that time on see the changes.
+        self._positions = deque([(ALWAYS, last)], maxlen=POSITIONS_MAX)
+        self._floor_s = ALWAYS  # the lowest `since_s` of an inode that is added now
+        self._pending: list[int] = []  # the inodes that are not yet registered
+        self._pending_after = last  # the position from which the leader must replay their changes
 
     def advance(self, last: int) -> None:
         """Record that the requests from now on see the changes up to `last`."""
@@ -44,34 +51,49 @@ class Interest:
     def add(self, inode: int, asked_s: float, *, is_new: bool = False) -> float:
         """Watch an inode from a request at `asked_s` on, and return its `since_s`. `is_new`: the request created it."""
         with self._lock:
-            if (since_s := self.since_s.get(inode)) is None:
+            since_s = self.since_s.get(inode)
+            if since_s is None:
                 since_s = self._replay_from(asked_s)
-                since_s = self.since_s[inode] = ALWAYS if is_new and since_s <= asked_s else since_s
+                if is_new and since_s <= asked_s:  # the replay covers the whole life of the inode
+                    since_s = ALWAYS
+                self.since_s[inode] = since_s
                 self._pending.append(inode)
             return since_s
 
     def add_all(self, inodes: Iterable[int], asked_s: float) -> None:
+        """Watch inodes from a request at `asked_s` on."""
         with self._lock:
-            if added := [inode for inode in inodes if inode not in self.since_s]:
-                self.since_s.update(dict.fromkeys(added, self._replay_from(asked_s)))
+            added = [inode for inode in inodes if inode not in self.since_s]
+            if added:
+                since_s = self._replay_from(asked_s)
+                self.since_s.update(dict.fromkeys(added, since_s))
                 self._pending += added
 
     def _replay_from(self, asked_s: float) -> float:
         """Make the next registration start before a request, if possible. Return the time from which it is complete."""
-        since_s, after = self._positions[-1]
+        assert self._lock.locked()
+        since_s, position = self._positions[-1]
         if since_s > asked_s:
-            since_s, after = next((one for one in reversed(self._positions) if one[0] <= asked_s), self._positions[0])
+            since_s, position = self._position_before(asked_s)
         if not self._pending:
-            self._pending_after = after
+            self._pending_after = position
             self._on_pending()
-        elif after < self._pending_after:
-            self._pending_after = after
+        elif position < self._pending_after:
+            self._pending_after = position
         return max(since_s, self._floor_s)
+
+    def _position_before(self, asked_s: float) -> tuple[float, int]:
+        """Return the latest item of `_positions` that precedes a request, or else the oldest one."""
+        for since_s, position in reversed(self._positions):
+            if since_s <= asked_s:
+                return since_s, position
+        return self._positions[0]
 
     def take(self) -> tuple[list[int], int]:
         """Return the inodes to register, and the position to replay from. A failure to register them is a gap."""
         with self._lock:
-            pending, self._pending = self._pending, []
+            pending = self._pending
+            self._pending = []
             return pending, self._pending_after
 
     def retain(self, inodes: Iterable[int]) -> None:

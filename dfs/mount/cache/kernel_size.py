@@ -29,25 +29,30 @@ class KernelSize:
         "_replacing_count",
         "_resent_s",
         "_size",
-        "_wanted",
+        "_wanted_size",
         "high",
         "low",
     )
 
     def __init__(self) -> None:
-        self._set(math.inf, 0)  # empty until the first reply, which creates the kernel's inode
-        self._size: int | None = None  # unless a reply was discarded; None until this daemon's first reply
+        # The range is empty until the first reply, which creates the kernel's inode.
+        self.low: float = math.inf
+        self.high: float = 0
+        self._pending_low = self.low  # `low` once the kernel has processed the reply to the last write
+        self._size: int | None = None  # the kernel's size unless it discarded a reply; None until this daemon's first
         self._is_confirmed = True  # no reply that raised the size can have been discarded
         self._is_setattr_pending = False  # the kernel may not have processed the reply to the last SETATTR yet
         self._last_thread = 0  # of the last write or SETATTR; the inode lock serializes them
-        self._replacing_count = 0
+        self._replacing_count = 0  # running blocks of `replacing`
+        # A *refresh* lasts from the refusal of an open until `RACE_S` after the last refusal.
         self._refused_s = -math.inf  # when an open was last refused
-        self._wanted = 0  # the size at the refusal that began the last refresh
+        self._wanted_size = 0  # the size at the refusal that began the last refresh
         self._resent_s = -math.inf  # when a reply first had that size
 
-    def _set(self, low: float, high: float) -> None:
-        self.low, self.high = low, high
-        self._pending_low = low  # `low` once the kernel has processed the reply to the last write
+    def _reset(self, *, low: float, high: float) -> None:
+        self.low = low
+        self.high = high
+        self._pending_low = low
 
     # --- events ---------------------------------------------------------------------------------------------
 
@@ -55,7 +60,7 @@ class KernelSize:
         """Record a reply with attributes."""
         if self._size is not None and size > self._size:
             self._is_confirmed = False
-        if size >= self._wanted:
+        if size >= self._wanted_size:
             self._resent_s = min(self._resent_s, now_s)
         self._size = size
         self.include(size)
@@ -67,7 +72,10 @@ class KernelSize:
 
     def may_shrink_to(self, size: int) -> None:
         """Record a size that the kernel may adopt if it is smaller than its own, as after a short read."""
-        self.low, self._pending_low = min(self.low, size), min(self._pending_low, size)
+        if size < self.low:  # noqa: PLR1730 - without calls, no thread switch separates the two updates
+            self.low = size
+        if size < self._pending_low:  # noqa: PLR1730
+            self._pending_low = size
 
     def written(self, start: int, end: int, thread: int) -> None:
         """Record a request after which the kernel extends the size by itself, such as a write.
@@ -76,44 +84,56 @@ class KernelSize:
         """
         if start <= self.low < end:
             self.low = end
-        self._pending_low, self.high = max(self._pending_low, end), max(self.high, end)
-        self._last_thread, self._is_setattr_pending = thread, False
+        if end > self._pending_low:  # noqa: PLR1730 - as in `may_shrink_to`
+            self._pending_low = end
+        if end > self.high:  # noqa: PLR1730
+            self.high = end
+        self._last_thread = thread
+        self._is_setattr_pending = False
         if self._size is not None and end > self._size:
             self._size = end
 
     def begin_setattr(self, thread: int) -> None:
         """Record a SETATTR. Its reply overwrites any update that reaches the kernel before the thread processes it."""
-        self._last_thread, self._is_setattr_pending = thread, True
+        self._last_thread = thread
+        self._is_setattr_pending = True
 
     def take_pending_setattr(self) -> bool:
         """Return whether a SETATTR may still be running, and reset that state. The caller must wait for the SETATTR."""
-        was_pending, self._is_setattr_pending = self._is_setattr_pending, False
+        was_pending = self._is_setattr_pending
+        self._is_setattr_pending = False
         return was_pending
 
     def end_change(self, thread: int) -> None:
         """Record that a thread makes another request, which proves that its write or SETATTR has returned."""
         if thread and thread == self._last_thread:
-            self.low, self._is_setattr_pending = self._pending_low, False
+            self.low = self._pending_low
+            self._is_setattr_pending = False
 
     def emptied(self) -> None:
         """Record an open with O_TRUNC."""
-        self._set(0, 0)
-        self._size, self._is_confirmed = 0, True
+        self._reset(low=0, high=0)
+        self._size = 0
+        self._is_confirmed = True
 
     def forget(self) -> None:
         """Record that the kernel may have any size."""
-        self._set(0, math.inf)
+        self._reset(low=0, high=math.inf)
 
     def replacing(self) -> AbstractContextManager[None]:
-        """Restart from the sizes that the block records. The kernel must adopt one, and discard all earlier replies."""
+        """Return a context manager that replaces the bounds with the sizes that its block records.
+
+        The block must make the kernel adopt one of them, and discard all earlier replies. If it fails, the size is
+        unknown.
+        """
         return self
 
     def __enter__(self) -> None:
         self._replacing_count += 1
-        self._set(math.inf, 0)
+        self._reset(low=math.inf, high=0)
 
-    def __exit__(self, kind: object, *_error: object) -> None:
-        if kind is not None:
+    def __exit__(self, error_type: object, *_error: object) -> None:
+        if error_type is not None:
             self.forget()
         self._replacing_count -= 1
 
@@ -136,13 +156,19 @@ class KernelSize:
         Callers outside the daemon's PID namespace have no thread ID, so their retries cannot be recognized. During a
         refresh, they are admitted once the size has been sent: each permission check then fetches the current one.
         """
-        is_behind, is_refreshing = self._size is not None and self._size < size, self.is_refreshing(asked_s)
-        if not has_thread_id and is_refreshing:
-            is_retry = self._resent_s < asked_s or size < self._wanted
-        if is_retry or not (is_behind or (not self._is_confirmed and (is_disturbed or is_refreshing))):
-            self._is_confirmed |= has_thread_id or not is_refreshing
+        is_refreshing = self.is_refreshing(asked_s)
+        is_retry_guessed = is_refreshing and not has_thread_id
+        if is_retry_guessed:
+            is_retry = self._resent_s < asked_s or size < self._wanted_size
+        is_too_small = self._size is not None and self._size < size
+        is_in_doubt = not self._is_confirmed and (is_disturbed or is_refreshing)
+        if is_retry or not (is_too_small or is_in_doubt):
+            if not is_retry_guessed:
+                self._is_confirmed = True
             return True
         if not is_refreshing:
-            self._wanted, self._resent_s = size, math.inf
-        self._refused_s, self._is_confirmed = asked_s, False
+            self._wanted_size = size
+            self._resent_s = math.inf
+        self._refused_s = asked_s
+        self._is_confirmed = False
         return False

@@ -2,13 +2,16 @@
 
 The kernel has one notification for this, `FUSE_NOTIFY_INC_EPOCH`, but it discards dentries instead of expiring them.
 That detaches the mounts below this one. So each node needs its own notifications.
+
+A *sweep* sends them. A supervising thread queues the nodes of each sweep when it is due, and starts the sender threads.
+A notification can block on the lock of a directory, so the supervisor adds a sender whenever the others are stalled.
 """
 
 import math
 import threading
 import time
 from collections.abc import Callable, Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.fuse import protocol as k
@@ -21,21 +24,27 @@ BLOCKED_S: Final = 0.1  # without progress for this long, the senders are waitin
 log = get_logger(__name__)
 
 
+class _Request(NamedTuple):
+    """A sweep that has not been queued yet."""
+
+    due_s: float
+    since_s: float  # the earliest reply that it must invalidate
+
+
 class Sweeper:
     """Sends the invalidations from one background thread, and from more while that one is blocked. Thread-safe."""
 
     def __init__(self, nodes: Nodes, notify: Callable[[Notification], None]) -> None:
-        self._nodes, self._notify = nodes, notify
+        self._nodes = nodes
+        self._notify = notify
         self._lock = threading.Lock()
         self._since_s = math.inf  # the earliest reply that the pending work must invalidate
-        # The pending work, in order. A lookup also refreshes attributes, so the last step matters only for files that
-        # are reached without a name, as through an O_PATH descriptor.
-        self._steps: tuple[tuple[dict[Node, None], Callable[[Node], Iterator[Notification]]], ...] = (
-            ({}, _attributes),  # of directories and open files
-            ({}, self._dentries),
-            ({}, _attributes),  # of the other files
-        )
-        self._requests: list[tuple[float, float]] = []  # when each sweep is due, and its `since_s`
+        # The pending work, as ordered sets, which are sent in this order. A lookup also refreshes attributes, so the
+        # last set matters only for files that are reached without a name, as through an O_PATH descriptor.
+        self._in_use: dict[Node, None] = {}  # directories and open files, for their attributes
+        self._directories: dict[Node, None] = {}  # for their dentries
+        self._other_files: dict[Node, None] = {}  # for their attributes
+        self._requests: list[_Request] = []
         self._is_running = False  # whether a thread supervises the work
         self._sender_count = 0
         self._sent_s = 0.0  # when a sender last made progress
@@ -43,18 +52,18 @@ class Sweeper:
     def sweep(self, since_s: float, delay_s: float = 0.0) -> None:
         """Invalidate all directories, and the files that are open or were in a reply at or after `since_s`."""
         with self._lock:
-            self._requests.append((time.monotonic() + delay_s, since_s))
+            self._requests.append(_Request(due_s=time.monotonic() + delay_s, since_s=since_s))
             if self._is_running:
                 return
             self._is_running = True
-        if not _start(self._supervise):
+        if not _try_in_thread(self._supervise):
             self._supervise()
 
     @property
     def is_idle(self) -> bool:
         """Whether all sweeps that are due have been sent."""
         with self._lock:
-            is_due = any(due_s <= time.monotonic() for due_s, _ in self._requests)
+            is_due = any(request.due_s <= time.monotonic() for request in self._requests)
             return not (is_due or self._is_pending or self._sender_count)
 
     def _supervise(self) -> None:
@@ -62,37 +71,44 @@ class Sweeper:
         while True:
             with self._lock:
                 now_s = time.monotonic()
-                if due := [since_s for due_s, since_s in self._requests if due_s <= now_s]:
-                    self._requests = [request for request in self._requests if request[0] > now_s]
-                    self._queue(min(due))
+                self._queue_due(now_s)
                 if not self._is_pending and not self._requests:
                     self._is_running = False
                     return
                 is_stalled = not self._sender_count or now_s - self._sent_s > BLOCKED_S
                 needs_sender = self._is_pending and is_stalled and self._sender_count < SENDERS_MAX
-                self._sender_count += needs_sender
-            if needs_sender and not _start(self._send_all):
+                if needs_sender:
+                    self._sender_count += 1
+            if needs_sender and not _try_in_thread(self._send_all):
                 self._send_all()
             time.sleep(BLOCKED_S)
 
-    def _queue(self, since_s: float) -> None:
-        """Add the work of one sweep. The caller holds the lock."""
-        self._since_s = min(since_s, self._since_s) if self._sender_count or self._is_pending else since_s
-        (in_use, _), (directories, _), (files, _) = self._steps
+    def _queue_due(self, now_s: float) -> None:
+        """Add the nodes of the sweeps that are due to the pending work."""
+        assert self._lock.locked()
+        due = [request for request in self._requests if request.due_s <= now_s]
+        if not due:
+            return
+        self._requests = [request for request in self._requests if request.due_s > now_s]
+        since_s = min(request.since_s for request in due)
+        has_earlier_work = self._sender_count > 0 or self._is_pending
+        self._since_s = min(since_s, self._since_s) if has_earlier_work else since_s
         for node in self._nodes.all():
             if node.kind is Kind.DIRECTORY:
-                in_use[node] = directories[node] = None
+                self._in_use[node] = None
+                self._directories[node] = None
             elif node.is_open:
-                in_use[node] = None
+                self._in_use[node] = None
             elif node.replied_s >= since_s:
-                files[node] = None
+                self._other_files[node] = None
 
     @property
     def _is_pending(self) -> bool:
-        return any(pending for pending, _ in self._steps)
+        return bool(self._in_use or self._directories or self._other_files)
 
     def _send_all(self) -> None:
-        while (notifications := self._next()) is not None:
+        """Send pending work until there is none."""
+        while (notifications := self._take_work()) is not None:
             for notification in notifications:
                 try:
                     self._notify(notification)
@@ -100,16 +116,26 @@ class Sweeper:
                     log.exception("mount_notice_failed")
                 self._sent_s = time.monotonic()
 
-    def _next(self) -> Iterator[Notification] | None:
-        """Take the next piece of work. If there is none, the calling sender must end."""
+    def _take_work(self) -> Iterator[Notification] | None:
+        """Take the notifications of one node. If there is no work, the calling sender must end.
+
+        The result is a generator, so its code runs outside the lock.
+        """
         with self._lock:
-            for pending, step in self._steps:
-                if pending:
-                    return step(pending.popitem()[0])
+            if self._in_use:
+                node, _ = self._in_use.popitem()
+                return _attributes(node)
+            if self._directories:
+                node, _ = self._directories.popitem()
+                return self._dentries(node)
+            if self._other_files:
+                node, _ = self._other_files.popitem()
+                return _attributes(node)
             self._sender_count -= 1
             return None
 
     def _dentries(self, directory: Node) -> Iterator[Notification]:
+        """Yield the invalidations of the dentries in a directory."""
         absent = self._nodes.take_absent(directory) if directory.absent else ()
         present = [name for name, node in directory.children.copy().items() if node.replied_s >= self._since_s]
         for name in (*absent, *present):
@@ -117,10 +143,11 @@ class Sweeper:
 
 
 def _attributes(node: Node) -> Iterator[Notification]:
+    """Yield the invalidation of the attributes of a node, and of the listing of a directory."""
     yield k.invalidate_inode(node.id, with_pages=node.kind is Kind.DIRECTORY)
 
 
-def _start(work: Callable[[], None]) -> bool:
+def _try_in_thread(work: Callable[[], None]) -> bool:
     """Run a function in a new thread; return False if none can be started."""
     try:
         threading.Thread(target=work, name="dfs-mount-sweep", daemon=True).start()

@@ -1,8 +1,12 @@
 """Holds back path resolution in a directory until the invalidations that were queued for it have reached the kernel.
 
-A request that changes a directory holds its lock, which the invalidation of a dentry needs too. The request therefore
-cannot wait for that. Instead it invalidates the directory's attributes, which needs no lock. The kernel checks the
-permissions of each directory of a path before it uses a dentry there, so it sends GETATTR, and that request waits.
+A request that changes a directory may find that another client has changed it before. The dentries of that earlier
+change must be invalidated before any process acts on the later one. But the request holds the kernel's lock of the
+directory, which the invalidation of a dentry needs too, so the request cannot wait for it.
+
+Instead, the request raises a *barrier* and invalidates the directory's attributes, which needs no lock. The kernel
+checks the permissions of each directory of a path before it uses a dentry there, so it sends GETATTR. That request
+waits until the invalidations have been sent, which lowers the barrier.
 
 A process that already holds the lock checks the permissions too. It must not wait, or no invalidation can be sent.
 
@@ -29,6 +33,7 @@ RAISER_WAIT_S: Final = 2.0  # it has raised the barrier, so it has released the 
 UNKNOWN_WAIT_S: Final = 0.1
 WAITERS_MAX: Final = 32  # the other request threads must be free to serve the holder of the lock
 PATH_WALK: Final = b"link_path_walk"  # the kernel function that resolves a path; its name is no stable interface
+_NO_THREAD: Final = -1  # matches no caller, not even one outside the PID namespace, whose thread ID is 0
 
 log = get_logger(__name__)
 
@@ -37,19 +42,21 @@ log = get_logger(__name__)
 class _Barrier:
     is_lowered: Event
     raiser: int  # the thread whose request has raised it
-    looking_up: int = -1  # the thread of the last LOOKUP. To create an entry, a thread sends one under the lock.
+    # The thread of the last LOOKUP. It may hold the lock, under which the creation of an entry sends one.
+    looking_up: int = _NO_THREAD
 
 
 class Barriers:
-    """Thread-safe."""
+    """The barriers of one mount. Thread-safe."""
 
     def __init__(self) -> None:
         self.raised: dict[int, _Barrier] = {}  # by node ID; it may include lowered ones
-        self._places = threading.Semaphore(WAITERS_MAX)
+        self._waiters = threading.Semaphore(WAITERS_MAX)
 
     def add(self, events: dict[int, Event], caller: k.Header) -> None:
         """Raise a barrier in each node until its event is set. The caller must invalidate their attributes."""
-        self.raised.update({node_id: _Barrier(event, caller.pid or -1) for node_id, event in events.items()})
+        raiser = caller.pid or _NO_THREAD
+        self.raised.update({node_id: _Barrier(event, raiser) for node_id, event in events.items()})
 
     def is_raised(self, node_id: int) -> bool:
         """Return whether the kernel must not cache the attributes of a node."""
@@ -61,17 +68,21 @@ class Barriers:
 
     def record_lookup(self, caller: k.Header) -> None:
         if (barrier := self.raised.get(caller.node)) is not None:
-            barrier.looking_up = caller.pid or -1
+            barrier.looking_up = caller.pid or _NO_THREAD
 
     def wait(self, caller: k.Header) -> None:
         """Wait for the barrier in the node of a GETATTR, unless the caller may hold the lock."""
-        barrier, began_s = self.raised.get(caller.node), time.monotonic()
-        if barrier is None or barrier.is_lowered.is_set() or not self._places.acquire(blocking=False):
+        barrier = self.raised.get(caller.node)
+        began_s = time.monotonic()
+        if barrier is None or barrier.is_lowered.is_set():
+            return
+        if not self._waiters.acquire(blocking=False):
             return
         try:
             wait_s = RAISER_WAIT_S if caller.pid == barrier.raiser else UNKNOWN_WAIT_S
             if caller.pid == barrier.looking_up:
-                wait_s, barrier.looking_up = 0.0, -1
+                wait_s = 0.0
+                barrier.looking_up = _NO_THREAD
             while not barrier.is_lowered.wait(POLL_S):
                 if _is_resolving_path(caller.pid):
                     barrier.is_lowered.wait(RESOLVING_WAIT_S)
@@ -79,7 +90,7 @@ class Barriers:
                 if time.monotonic() - began_s >= wait_s:
                     return
         finally:
-            self._places.release()
+            self._waiters.release()
 
 
 def _is_resolving_path(thread: int) -> bool:

@@ -18,6 +18,7 @@ from typing import Final
 from dfs.mount.fuse.protocol import NO_ID, Header
 from dfs.net.parts import FileStatus
 
+ROOT_UID: Final = 0
 CAP_FSETID: Final = 4
 CAP_SYS_ADMIN: Final = 21
 SET_IDS: Final = stat.S_ISUID | stat.S_ISGID
@@ -26,17 +27,19 @@ _ID_MAPPED_MOUNT: Final = re.compile(r",idmapped\b.* - fuse\.dfs ")  # in a line
 
 def may_control_mount(caller: Header) -> bool:
     """Return whether the caller is the host's root or the user who mounted."""
-    return _host_uid(caller) in (0, os.getuid())
+    return _host_uid(caller) in (ROOT_UID, os.getuid())
 
 
 def has_capability(caller: Header, capability: int) -> bool:
     """Return whether the caller has a capability on the host. Only root counts: others may have it in a namespace."""
-    return _host_uid(caller) == 0 and _is_effective(caller, capability)
+    return _host_uid(caller) == ROOT_UID and _is_effective(caller, capability)
 
 
 def is_owner_or_root(caller: Header, owner: int) -> bool:
     """Return whether the caller is the owner of an inode, or root. A pod's root has no power over unmapped owners."""
-    return _is_user(caller, owner) or (_is_user(caller, 0) and _host_id(caller, "uid_map", owner) is not None)
+    if _is_user(caller, owner):
+        return True
+    return _is_user(caller, ROOT_UID) and _host_id(caller, "uid_map", owner) is not None
 
 
 def is_in_container(pid: int) -> bool:
@@ -62,7 +65,10 @@ def process_group(caller: Header) -> int:
 
 def may_keep_setgid(caller: Header, gid: int) -> bool:
     """Return whether the caller is a member of a group or has CAP_FSETID, which counts for a pod's root too."""
-    return caller.gid == gid or (_is_user(caller, 0) and _is_effective(caller, CAP_FSETID)) or _is_member(caller, gid)
+    if caller.gid == gid:
+        return True
+    is_privileged = _is_user(caller, ROOT_UID) and _is_effective(caller, CAP_FSETID)
+    return is_privileged or _is_member(caller, gid)
 
 
 def without_privileges(caller: Header, status: FileStatus) -> int:
@@ -70,7 +76,8 @@ def without_privileges(caller: Header, status: FileStatus) -> int:
     mode = status.mode
     if stat.S_ISDIR(mode):
         return mode
-    if mode & stat.S_ISGID and (mode & stat.S_IXGRP or not may_keep_setgid(caller, status.gid)):
+    is_group_executable = bool(mode & stat.S_IXGRP)
+    if mode & stat.S_ISGID and (is_group_executable or not may_keep_setgid(caller, status.gid)):
         mode &= ~stat.S_ISGID
     return mode & ~stat.S_ISUID
 
@@ -95,12 +102,14 @@ def _host_uid(caller: Header) -> int:
 
 
 def _is_user(caller: Header, uid: int) -> bool:
+    """Return whether the caller is the user that inodes name by `uid`."""
     if caller.uid != NO_ID:
         return caller.uid == uid
     return _host_uid(caller) == _host_id(caller, "uid_map", uid)
 
 
 def _is_member(caller: Header, gid: int) -> bool:
+    """Return whether the caller is in a group according to /proc. The GID in the request is not compared."""
     groups = _status_field(caller.pid, "Groups")
     if caller.gid != NO_ID:
         return str(gid) in groups
@@ -109,8 +118,12 @@ def _is_member(caller: Header, gid: int) -> bool:
 
 
 def _is_effective(caller: Header, capability: int) -> bool:
-    effective = _status_field(caller.pid, "CapEff")
-    return not effective or bool(int(effective[0], 16) >> capability & 1)
+    """Return whether the caller has a capability in its own user namespace. One that is not visible has all."""
+    words = _status_field(caller.pid, "CapEff")
+    if not words:
+        return True
+    mask = int(words[0], base=16)
+    return bool(mask & (1 << capability))
 
 
 def _host_id(caller: Header, map_name: str, inode_id: int) -> int | None:
@@ -120,11 +133,19 @@ def _host_id(caller: Header, map_name: str, inode_id: int) -> int | None:
     user namespace for that. The result is wrong for a process in a further namespace inside such a pod.
     """
     with suppress(OSError):
-        ranges = (map(int, line.split()) for line in read_proc(caller.pid, map_name).splitlines())
-        mapped = next((host + inode_id - first for first, host, count in ranges if 0 <= inode_id - first < count), None)
+        mapped = _mapped_id(read_proc(caller.pid, map_name), inode_id)
         if mapped != inode_id and _ID_MAPPED_MOUNT.search(read_proc(caller.pid, "mountinfo")):
             return mapped
     return inode_id
+
+
+def _mapped_id(id_map: str, inner_id: int) -> int | None:
+    """Return the host ID for an ID of a user namespace by the text of its uid_map or gid_map; None if it has none."""
+    for line in id_map.splitlines():
+        first_inner_id, first_host_id, count = map(int, line.split())
+        if first_inner_id <= inner_id < first_inner_id + count:
+            return first_host_id + inner_id - first_inner_id
+    return None
 
 
 def _status_field(pid: int, name: str) -> list[str]:

@@ -5,6 +5,7 @@ from typing import Final
 
 from dfs import errors
 
+# The classes of errors, each with its errno. The first match applies.
 _NUMBERS: Final[tuple[tuple[tuple[type[Exception], ...], int], ...]] = (
     ((errors.InvalidName,), errno.ENAMETOOLONG),  # the kernel and the handlers reject all other invalid names
     ((errors.InvalidArgument,), errno.EINVAL),
@@ -28,4 +29,6 @@ def error_number(error: BaseException) -> int:
     for kinds, number in _NUMBERS:
         if isinstance(error, kinds):
             return number
-    return (error.errno if isinstance(error, OSError) else None) or errno.EIO
+    if isinstance(error, OSError) and error.errno:
+        return error.errno
+    return errno.EIO

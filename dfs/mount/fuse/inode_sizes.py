@@ -1,6 +1,7 @@
 """Updates the size that the kernel has cached for a file, in ways that no concurrent write can undo.
 
-FUSE has no notification that sets a size. The updates wait for running requests, so no request thread makes one.
+FUSE has no notification that sets a size. `extend` raises it as the side effect of another notification, and `refetch`
+makes the kernel ask for it. Both wait for running requests, so no request thread calls them.
 
 Replies cannot lower the size safely. Holding back WRITE replies until a short READ is answered would deadlock on a page
 that a write keeps locked. Failing an overtaken READ would give programs EIO, because the kernel retries only readahead.
@@ -19,9 +20,9 @@ from dfs.runtime.log import get_logger
 
 REFETCH_TIMEOUT_S: Final = 10.0
 _PROT_NONE: Final = 0
-# Arguments: the mount point, a path below it, and its inode number. The path is opened for reading only once it is
-# known to be that file. lseek returns the kernel's size, and fstat the one in the daemon's reply. A concurrent write
-# may extend the file between the calls.
+# The program of the child process of `refetch`. Its arguments are the mount point, a path below it, and the inode
+# number of the file. The path is opened for reading only once it is known to be that file. lseek returns the kernel's
+# size, and fstat the one in the daemon's reply. A concurrent write may extend the file between the calls.
 _REFETCH: Final = """
 import os, sys
 mount_point, path, inode = sys.argv[1:]
@@ -30,8 +31,12 @@ found = os.fstat(handle)
 if (found.st_dev, found.st_ino) != (os.stat(mount_point).st_dev, int(inode)):
     sys.exit("the path leads to another file")
 file = os.open(f"/proc/self/fd/{handle}", os.O_RDONLY)
-if not any(os.fstat(file).st_size <= os.lseek(file, 0, os.SEEK_END) <= os.fstat(file).st_size for _ in range(20)):
-    sys.exit("the size keeps changing")
+for _ in range(20):
+    before = os.fstat(file).st_size
+    kernel_size = os.lseek(file, 0, os.SEEK_END)
+    if before <= kernel_size <= os.fstat(file).st_size:
+        sys.exit(0)
+sys.exit("the size keeps changing")
 """
 
 log = get_logger(__name__)
@@ -41,7 +46,8 @@ class InodeSizes:
     """The cached sizes of one mount, whose `/dev/fuse` descriptor is `fd`. Thread-safe."""
 
     def __init__(self, fd: int, mount_point: Path) -> None:
-        self._fd, self._mount_point = fd, mount_point
+        self._fd = fd
+        self._mount_point = mount_point
 
     def extend(self, node: int, size: int) -> None:
         """Raise the size to at least `size`, with a notification that stores the last byte in the page cache.
@@ -49,9 +55,9 @@ class InodeSizes:
         The kernel extends the file before it copies the byte. The copy is made to fail, because it could overwrite a
         concurrent write, or a modified page of a mapping.
         """
-        with mmap.mmap(-1, 1, prot=_PROT_NONE) as page, memoryview(page) as unreadable:
+        with mmap.mmap(fileno=-1, length=1, prot=_PROT_NONE) as page, memoryview(page) as unreadable:
             try:
-                os.writev(self._fd, k.store(node, unreadable, size - 1))
+                os.writev(self._fd, k.store(node, unreadable, offset=size - 1))
             except OSError as error:
                 if error.errno not in (errno.EFAULT, errno.ENOENT):  # ENOENT: the kernel has nothing cached
                     raise
@@ -66,7 +72,8 @@ class InodeSizes:
         try:
             subprocess.run(command, capture_output=True, timeout=REFETCH_TIMEOUT_S, check=True)  # noqa: S603 - this interpreter
         except subprocess.CalledProcessError as error:
-            reason = error.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+            output = error.stderr.decode(errors="replace").strip()
+            reason = output.split("\n")[-1]
         except subprocess.TimeoutExpired:
             reason = f"no result within {REFETCH_TIMEOUT_S:g} s"
         except OSError as error:

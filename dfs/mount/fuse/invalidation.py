@@ -26,31 +26,37 @@ class Invalidator:
     def __init__(self, notify: Callable[[Notification], None]) -> None:
         self._notify = notify
         self._lock = threading.Lock()
-        self._waiting: dict[int, dict[object, Notification | Event]] = {}  # by directory, while it is served
-        self._count = 0
+        # By the node ID of a directory, while it has a sender. A queue has notifications, keyed by their bytes so that
+        # duplicates collapse, and the events of `marks`, keyed by themselves.
+        self._queues: dict[int, dict[bytes | Event, Notification | Event]] = {}
+        self._count = 0  # of the items in all queues
         self._is_closed = False
-        self._senders = ThreadPoolExecutor(SENDERS_MAX, "dfs-mount-notices")
+        self._senders = ThreadPoolExecutor(max_workers=SENDERS_MAX, thread_name_prefix="dfs-mount-notices")
 
     def send(self, directory: int, notification: Notification) -> None:
-        """Queue a notification, unless an identical one is already waiting for this directory."""
+        """Queue a notification, unless an identical one is already waiting for this directory.
+
+        If no thread can be started, the notification is sent from this one.
+        """
         with self._lock:
             if self._is_closed:
                 return
-            is_taken = directory in self._waiting or self._begin(directory)
-            if is_taken:
-                waiting = self._waiting.setdefault(directory, {})
-                self._count -= len(waiting)
-                waiting[b"".join(notification)] = notification
-                self._count += len(waiting)
-        if not is_taken:
+            has_sender = directory in self._queues or self._start_sender(directory)
+            if has_sender:
+                queue = self._queues.setdefault(directory, {})
+                key = b"".join(notification)
+                if key not in queue:
+                    self._count += 1
+                queue[key] = notification
+        if not has_sender:
             self._notify(notification)
 
     def marks(self) -> dict[int, Event]:
         """Return an event for each queue, which is set when the notifications that it has now have been sent."""
         with self._lock:
-            marks = {directory: Event() for directory in self._waiting}
+            marks = {directory: Event() for directory in self._queues}
             for directory, mark in marks.items():
-                self._waiting[directory][mark] = mark
+                self._queues[directory][mark] = mark
             self._count += len(marks)
         return marks
 
@@ -60,12 +66,17 @@ class Invalidator:
             mark.wait(deadline.remaining_s())
 
     def wait_for_room(self) -> None:
-        """Wait until the queues are within their limit. The caller must hold no directory."""
-        for mark in self.marks().values() if self._count >= WAITING_MAX else ():
-            mark.wait()
+        """If the queues are full, wait until their present contents have been sent.
 
-    def _begin(self, directory: int) -> bool:
-        """Start the sender of a directory; return False if no thread can be started. The caller holds the lock."""
+        A request that holds the kernel's lock of a directory would deadlock here.
+        """
+        if self._count >= WAITING_MAX:
+            for mark in self.marks().values():
+                mark.wait()
+
+    def _start_sender(self, directory: int) -> bool:
+        """Start the sender of a directory; return False if no thread can be started."""
+        assert self._lock.locked()  # the sender must not look for its queue before that exists
         try:
             self._senders.submit(self._send_all, directory)
         except RuntimeError:
@@ -76,17 +87,18 @@ class Invalidator:
         """Drain the queue of one directory."""
         while True:
             with self._lock:
-                waiting = self._waiting.get(directory)
-                if not waiting:
-                    self._waiting.pop(directory, None)
+                queue = self._queues.get(directory)
+                if not queue:
+                    self._queues.pop(directory, None)
                     return
-                notification = waiting.pop(next(iter(waiting)))
+                oldest_key = next(iter(queue))
+                item = queue.pop(oldest_key)
                 self._count -= 1
-            if isinstance(notification, Event):
-                notification.set()
+            if isinstance(item, Event):
+                item.set()
                 continue
             try:
-                self._notify(notification)
+                self._notify(item)
             except Exception:
                 log.exception("mount_notice_failed")
 

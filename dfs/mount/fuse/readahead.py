@@ -13,7 +13,8 @@ WINDOWS_KIB: Final = (2048, 1024, 512)  # the largest is two concurrent read req
 
 def window_kib(efficient_size: int) -> int:
     """Return the readahead for a client whose shortest efficient request has `efficient_size` bytes."""
-    return next((kib for kib in WINDOWS_KIB if kib * 1024 <= efficient_size), WINDOWS_KIB[-1])
+    fitting = [kib for kib in WINDOWS_KIB if kib * 1024 <= efficient_size]
+    return max(fitting, default=min(WINDOWS_KIB))
 
 
 class KernelReadahead:
@@ -25,7 +26,8 @@ class KernelReadahead:
 
     def follow(self, efficient_size: int) -> None:
         """Adapt the setting. This is best effort: only root can, and it affects only speed."""
-        if (kib := window_kib(efficient_size)) != self._kib:
+        kib = window_kib(efficient_size)
+        if kib != self._kib:
             self._kib = kib
             with contextlib.suppress(OSError):
                 self._setting.write_text(str(kib), encoding="ascii")

@@ -1,7 +1,8 @@
 """Wakes one idle thread when a FUSE request arrives or a timer expires, but only while it is armed.
 
-Arming and disarming surround every handler, so they call libc without releasing the GIL. A woken thread therefore runs
-only once the handler blocks or has finished.
+`dfs.mount.fuse.threads` arms the standby while no thread reads from the kernel, so that an idle one can take over.
+Arming and disarming surround every handler, so they call libc without releasing the GIL (`ctypes.PyDLL`). A woken
+thread therefore runs only once the handler blocks or has finished.
 """
 
 import ctypes
@@ -15,7 +16,7 @@ DELAY_NS: Final = 500_000  # of the timer; several times the duration of a handl
 _EPOLL_CTL_ADD: Final = 1
 _EPOLL_CTL_DEL: Final = 2
 _READABLE_ONCE: Final = struct.pack("=I12x", select.EPOLLIN | select.EPOLLONESHOT)  # struct epoll_event
-_TIMER_STARTED: Final = struct.pack("@4l", 0, 0, 0, DELAY_NS)  # struct itimerspec
+_TIMER_STARTED: Final = struct.pack("@4l", 0, 0, 0, DELAY_NS)  # struct itimerspec: no interval, and the delay
 _TIMER_STOPPED: Final = bytes(len(_TIMER_STARTED))
 
 _libc: Final = ctypes.PyDLL(None, use_errno=True)
@@ -33,7 +34,7 @@ class Standby:
 
     def wait(self) -> None:
         """Block until this thread is woken. Linux wakes the thread that has waited for the shortest time."""
-        self._epoll.poll(None, 1)
+        self._epoll.poll(timeout=None, maxevents=1)
 
     def arm_device(self) -> None:
         """Wake a thread as soon as a request can be read."""

@@ -6,6 +6,8 @@ is vacant. A handler may therefore block in any way, without announcing it.
 
 One user's requests get only a share of the threads, so that those which wait for an unavailable file delay nobody else.
 
+Idle threads wait in the `Standby`, which wakes one of them if it is armed.
+
 Invariants: the standby is armed exactly while the role is vacant, and a request is queued only while a limit applies.
 """
 
@@ -30,12 +32,12 @@ class RequestThreads:
         self._serve = serve
         self._standby = Standby(device)
         self._lock = threading.RLock()
-        self._reader: int | None = None  # the ID of the thread
-        self._count = 0
+        self._reader: int | None = None  # the ID of the thread that has the reader's role; None while it is vacant
+        self._thread_count = 0
         self._idle_count = 0
         self._running: Counter[int] = Counter()  # the admitted requests, by UID
         self._running_count = 0
-        self._backlogs: defaultdict[int, deque[Callable[[], None]]] = defaultdict(deque)  # by UID
+        self._backlogs: defaultdict[int, deque[Callable[[], None]]] = defaultdict(deque)  # the queued requests, by UID
         self._has_ended = False
 
     def start(self) -> None:
@@ -71,7 +73,7 @@ class RequestThreads:
                 try:
                     self._start_thread()
                 except RuntimeError as error:  # no thread reads until a request completes
-                    log.warning("mount_has_no_more_threads", count=self._count, reason=str(error))
+                    log.warning("mount_has_no_more_threads", count=self._thread_count, reason=str(error))
             self._reader = None
             if is_delayed:
                 self._standby.arm_timer()
@@ -117,17 +119,23 @@ class RequestThreads:
             work()
 
     def _replace_with_queued(self, finished_uid: int) -> tuple[int, Callable[[], None]] | None:
+        """End a request, and admit a queued one if the limits allow. Return its UID and its work."""
         with self._lock:
             self._running[finished_uid] -= 1
             self._running_count -= 1
-            uid = next(filter(self.admit, self._backlogs), None)
-            if uid is None:
-                return None
-            backlog = self._backlogs.pop(uid)
-            work = backlog.popleft()
-            if backlog:
-                self._backlogs[uid] = backlog  # now the last, so that the users take turns
-            return uid, work
+            for uid in self._backlogs:
+                if self.admit(uid):
+                    return uid, self._take_queued(uid)
+            return None
+
+    def _take_queued(self, uid: int) -> Callable[[], None]:
+        """Remove and return the oldest queued request of a user."""
+        assert self._lock.locked()
+        backlog = self._backlogs.pop(uid)
+        work = backlog.popleft()
+        if backlog:
+            self._backlogs[uid] = backlog  # now the last, so that the users take turns
+        return work
 
     def _stand_by(self) -> bool:
         """Wait as an idle thread. Return True as the reader, or False at the end."""
@@ -140,17 +148,18 @@ class RequestThreads:
         return False
 
     def _start_thread(self) -> None:
-        """Start an idle thread. The caller holds the lock."""
+        """Start an idle thread."""
+        assert self._lock.locked()
         threading.Thread(target=self._run, name="dfs-mount", daemon=True).start()
-        self._count += 1
+        self._thread_count += 1
         self._idle_count += 1
 
     def _run(self) -> None:
         if self._stand_by():
             self._serve()
         with self._lock:
-            self._count -= 1
-            if self._count:
+            self._thread_count -= 1
+            if self._thread_count:
                 self._standby.arm_timer()  # the next idle thread exits too
             else:
                 self._standby.close()
