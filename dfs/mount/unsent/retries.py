@@ -91,9 +91,8 @@ class _DiskCopy:
         """Whether a copy was written completely, and nothing has been sent since."""
         return self.saved is not None and self._is_written and not self.saved.is_outdated
 
-    @property
     def is_removed(self) -> bool:
-        """Whether the user has given up the changes by removing the directory."""
+        """Return whether the user has given up the changes by removing the directory."""
         return self.saved is not None and self.saved.is_removed
 
     @property
@@ -121,11 +120,11 @@ class _Retries:
 
         pause_s = PAUSE_MIN_S
         while self._attempt() != 0:
-            if self._copy.is_removed:
+            if self._copy.is_removed():
                 return self._end_lost()
             is_saved = self._save()
             self._pause(pause_s, is_saved=is_saved)
-            if self._copy.is_removed:
+            if self._copy.is_removed():
                 return self._end_lost()
             if is_saved and self._shutdown.is_requested:
                 return self._end_saved()
@@ -177,7 +176,7 @@ class _Retries:
     def _wait_until(self, is_done: Callable[[], bool]) -> bool:
         """Wait for a condition. Return False if a shutdown becomes overdue first, or the directory is removed."""
         while not is_done():
-            if self._shutdown.is_overdue or self._copy.is_removed:
+            if self._shutdown.is_overdue or self._copy.is_removed():
                 return False
             self._shutdown.poll(POLL_S)
         return True
