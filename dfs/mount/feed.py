@@ -25,7 +25,7 @@ from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.cache.sweep import Sweeper
 from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.invalidation import Invalidator, Notification
-from dfs.mount.handlers.names import TRACKED_VALID_S
+from dfs.mount.handlers.statuses import TRACKED_VALID_S
 from dfs.mount.remote.client import MountClient
 from dfs.net import messages as m
 from dfs.net.parts import Kind

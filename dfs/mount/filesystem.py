@@ -27,14 +27,20 @@ from dfs.mount.feed import ChangeFeed
 from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.inode_sizes import InodeSizes
 from dfs.mount.grants import MountGrants, with_key
+from dfs.mount.handlers.attribute_changes import AttributeChanges
 from dfs.mount.handlers.attributes import AttributeRequests
+from dfs.mount.handlers.closing import CloseRequests
 from dfs.mount.handlers.file_io import FileIo
+from dfs.mount.handlers.handler import Handler, Notify
 from dfs.mount.handlers.locks import LockRequests
-from dfs.mount.handlers.names import Handler, Names
+from dfs.mount.handlers.names import Names
+from dfs.mount.handlers.namespace import NamespaceRequests
 from dfs.mount.handlers.open_directories import OpenDirectories
-from dfs.mount.handlers.open_files import Notify, OpenFiles
+from dfs.mount.handlers.open_files import OpenFiles
+from dfs.mount.handlers.opening import OpenRequests
 from dfs.mount.handlers.rejections import RejectionReports
 from dfs.mount.handlers.sqlite_locks import is_spent_journal
+from dfs.mount.handlers.statuses import Statuses
 from dfs.mount.handover.formats import MountNote
 from dfs.mount.handover.state import HandoverState
 from dfs.mount.options import CACHED_INODES
@@ -131,21 +137,21 @@ class Filesystem:
             self._enable_write_back(client, handover, info, memory_size=memory_size, pods=pods)
 
         # Names, open directories and open files
-        names = self._make_names(client, handover, caches_absence=not has_close_to_open)
-        self._directories = OpenDirectories(client, self._nodes, names, handover, notify)
+        self._metadata = ObjectMetadata(client, self._nodes, handover.calls)
+        self._make_names(client, handover, notify, caches_absence=not has_close_to_open)
         self._files = OpenFiles(
             client,
             self._nodes,
-            names,
+            self._statuses,
             self._contents,
+            grants=self._grants,
+            metadata=self._metadata,
             chunk_size=info.chunk_size,
             memory=Memory(memory_size),
             notify=notify,
             handover=handover,
-            is_async=is_async,
             has_close_to_open=has_close_to_open,
             pods=pods,
-            has_direct_writes=k.Feature.DIRECT_IO_ALLOW_MMAP in features,
         )
         # The holder of locks and delegations comes before any commit, which may need its fencing token.
         self._holder = DelegatingHolder(client, handover, self._files, self._may_write, self._grants.refresh)
@@ -155,13 +161,16 @@ class Filesystem:
         self._evictor = Evictor(self._nodes, notify, limit=cached_inodes)
 
         # The table of handlers. The lock handlers come last, because they wrap some of the others.
-        io = FileIo(client, self._nodes, names, self._files, handover)
-        attributes = AttributeRequests(
-            self._nodes, names, self._files, io, self._contents, shows_s3_metadata=shows_s3_metadata
+        file_handlers = self._make_file_handlers(
+            client,
+            handover,
+            notify,
+            is_async=is_async,
+            has_direct_writes=k.Feature.DIRECT_IO_ALLOW_MMAP in features,
+            shows_s3_metadata=shows_s3_metadata,
         )
-        self.handlers = self._wrapped(
-            names.handlers | self._directories.handlers | self._files.handlers | io.handlers | attributes.handlers
-        )
+        name_handlers = self._names.handlers | self._namespace.handlers | self._directories.handlers
+        self.handlers = self._wrapped(self._statuses.handlers | name_handlers | file_handlers)
         self._locks = LockRequests(
             self._holder,
             self._nodes,
@@ -180,20 +189,90 @@ class Filesystem:
         self.handlers |= self._locks.handlers
         self._holder.start()
 
-    def _make_names(self, client: MountClient, handover: HandoverState, *, caches_absence: bool) -> Names:
-        metadata = ObjectMetadata(client, self._nodes, handover.calls)
-        return Names(
+    def _make_names(
+        self, client: MountClient, handover: HandoverState, notify: Notify, *, caches_absence: bool
+    ) -> None:
+        """Create the parts that look up, change and list names."""
+        self._statuses = Statuses(
             client,
             self._nodes,
-            contents=self._contents,
-            expire=self._feed.expire,
-            invalidate=lambda directory: self._feed.invalidate_directories([directory]),
-            handover=handover,
+            self._contents,
             grants=self._grants,
-            metadata=metadata,
+            invalidate=lambda directory: self._feed.invalidate_directories([directory]),
+        )
+        self._names = Names(
+            client,
+            self._nodes,
+            self._statuses,
+            grants=self._grants,
+            handover=handover,
+            expire=self._feed.expire,
             caches_absence=caches_absence,
+        )
+        self._namespace = NamespaceRequests(
+            client,
+            self._nodes,
+            self._statuses,
+            self._contents,
+            grants=self._grants,
+            metadata=self._metadata,
+            retries=self._names.retries,
+            expire=self._feed.expire,
             is_spent=lambda parent, name: is_spent_journal(self._holder, parent, name),  # `_holder` is created later
         )
+        self._directories = OpenDirectories(
+            client, self._nodes, self._statuses, names=self._names, handover=handover, notify=notify
+        )
+
+    def _make_file_handlers(
+        self,
+        client: MountClient,
+        handover: HandoverState,
+        notify: Notify,
+        *,
+        is_async: bool,
+        has_direct_writes: bool,
+        shows_s3_metadata: bool,
+    ) -> dict[type[k.Body], Handler]:
+        """Create and return the handlers that use the table of open files."""
+        shared = (client, self._nodes, self._statuses, self._files)  # the first arguments of most constructors
+        changes = AttributeChanges(
+            *shared,
+            contents=self._contents,
+            grants=self._grants,
+            metadata=self._metadata,
+            calls=handover.calls,
+            notify=notify,
+        )
+        self._opening = OpenRequests(
+            *shared,
+            names=self._names,
+            namespace=self._namespace,
+            changes=changes,
+            grants=self._grants,
+            metadata=self._metadata,
+            notify=notify,
+            has_direct_writes=has_direct_writes,
+        )
+        self._closing = CloseRequests(
+            client,
+            self._nodes,
+            self._files,
+            self._contents,
+            metadata=self._metadata,
+            handover=handover,
+            is_async=is_async,
+        )
+        io = FileIo(*shared, names=self._names, changes=changes, closing=self._closing, handover=handover)
+        attributes = AttributeRequests(
+            *shared,
+            changes=changes,
+            io=io,
+            contents=self._contents,
+            grants=self._grants,
+            shows_s3_metadata=shows_s3_metadata,
+        )
+        return self._opening.handlers | self._closing.handlers | io.handlers | attributes.handlers
 
     def _start_background_work(self, *, is_successor: bool, has_feed: bool) -> None:
         """Start renewing the lease of the open files, and following the change feed and the grants."""
@@ -299,7 +378,7 @@ class Filesystem:
         """Close the handle that the previous daemon opened for a request without replying, if any."""
         handle = self._unanswered.pop(header.unique & ~k.RESENT, None)
         if handle is not None:  # it is of a file or of a directory; the other handler ignores it
-            self._files.handlers[k.Release](header, k.Release(handle))
+            self._closing.handlers[k.Release](header, k.Release(handle))
             self._directories.handlers[k.ReleaseDirectory](header, k.ReleaseDirectory(handle))
 
     def forget(self, body: k.Forget) -> None:

@@ -1,4 +1,15 @@
-"""Handlers for SETATTR and for extended attributes."""
+"""Handlers for SETATTR and for extended attributes.
+
+They decode a request into `NewAttributes`, which dfs.mount.handlers.attribute_changes applies. Some extended attributes
+are special:
+
+| Name | Meaning |
+| --- | --- |
+| `acl.ACCESS`, `acl.DEFAULT` | The POSIX ACLs. They arrive with each status, and are cached in the node. |
+| `PORTABLE_XATTR` | The metadata of an S3 object; see dfs.mount.handlers.cleared. |
+| `STORED` | Not a stored attribute. Reading it commits all changes of the mount. |
+| `UNSTORED`, `ABANDONED` | Likewise. They name the files whose commit has failed, or whose data was abandoned. |
+"""
 
 import errno
 import os
@@ -22,20 +33,26 @@ from dfs.mount.fuse.credentials import (
     may_keep_setgid,
     without_privileges,
 )
+from dfs.mount.grants import MountGrants
+from dfs.mount.handlers.attribute_changes import AttributeChanges
 from dfs.mount.handlers.cleared import ClearedMetadata
 from dfs.mount.handlers.file_io import FileIo
-from dfs.mount.handlers.names import PERMISSIONS, Handler, Names, os_error
+from dfs.mount.handlers.handler import Handler, os_error
+from dfs.mount.handlers.namespace import PERMISSIONS
 from dfs.mount.handlers.open_files import OpenFiles
+from dfs.mount.handlers.statuses import Statuses
+from dfs.mount.remote.client import MountClient
 from dfs.mount.status import with_mtime
 from dfs.net.attributes import SET_IDS
 from dfs.net.parts import MOUNT_XATTR, PORTABLE_XATTR, SYSTEM_XATTRS, FileStatus, NewAttributes
 from dfs.rules import acl
 
 UNSTORED_MAX: Final = 5  # paths in a message
-_OWNED: Final = k.SET_MODE | k.SET_UID | k.SET_GID
+_SET_OWNER: Final = k.SET_UID | k.SET_GID  # masks for `k.SetAttributes.valid`
+_SET_ACCESS: Final = k.SET_MODE | _SET_OWNER
+_SET_ANY_MTIME: Final = k.SET_MTIME | k.SET_MTIME_NOW
 _ACLS: Final = (acl.ACCESS, acl.DEFAULT)
 _TRUSTED: Final = "trusted."  # namespace that is visible only with CAP_SYS_ADMIN
-_TIMES: Final = k.SET_MTIME | k.SET_MTIME_NOW
 
 
 class AttributeRequests:
@@ -43,20 +60,27 @@ class AttributeRequests:
 
     def __init__(
         self,
+        client: MountClient,
         nodes: Nodes,
-        names: Names,
+        statuses: Statuses,
         files: OpenFiles,
+        *,
+        changes: AttributeChanges,
         io: FileIo,
         contents: Mapping[Node, Content],
-        *,
+        grants: MountGrants,
         shows_s3_metadata: bool,
     ) -> None:
-        self._contents = contents
+        self._client = client
         self._nodes = nodes
-        self._names = names
+        self._statuses = statuses
         self._files = files
+        self._changes = changes
         self._io = io
-        self._shows_s3_metadata, self._cleared = shows_s3_metadata, ClearedMetadata()
+        self._contents = contents
+        self._grants = grants
+        self._shows_s3_metadata = shows_s3_metadata
+        self._cleared = ClearedMetadata()
         self.handlers: dict[type[k.Body], Handler] = {
             k.SetAttributes: self._set,
             k.GetXattr: self._get_xattr,
@@ -65,69 +89,92 @@ class AttributeRequests:
             k.RemoveXattr: self._remove_xattr,
         }
 
-    def _set(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
-        assert isinstance(body, k.SetAttributes), "the table of handlers"
-        node, wanted = self._nodes[header.node], body
-        if (content := self._contents.get(node)) is not None:
+    # --- SETATTR --------------------------------------------------------------------------------------------
+
+    def _set(self, header: k.Header, wanted: k.Body) -> tuple[bytes, ...]:
+        assert isinstance(wanted, k.SetAttributes), "the table of handlers"
+        valid = wanted.valid
+        node = self._nodes[header.node]
+        content = self._contents.get(node)
+        if content is not None:
             content.end_append(header.pid)
-        if wanted.valid & k.SET_SIZE:
-            handle = wanted.handle if wanted.valid & k.SET_HANDLE else None
-            self._io.truncate(header, node, wanted.size, handle, is_killing=bool(wanted.valid & k.SET_KILL_SUIDGID))
-        if content is not None and wanted.valid & _OWNED:
+        if valid & k.SET_SIZE:
+            clears_set_ids = bool(valid & k.SET_KILL_SUIDGID)
+            if valid & k.SET_HANDLE:
+                self._io.truncate_handle(header, node, wanted.handle, wanted.size, clears_set_ids=clears_set_ids)
+            else:
+                self._io.truncate_path(header, node, wanted.size, clears_set_ids=clears_set_ids)
+        if content is not None and valid & _SET_ACCESS:
             self._set_access(header, content, wanted)
-        elif wanted.valid & (_OWNED | _TIMES | k.SET_ATIME):  # the access time is not stored, but it changes the ctime
-            self._files.set_attributes(node, self._new(header, node, wanted))
-        owners = self._names.grants.owners
-        if not wanted.valid and is_owner_or_root(header, owners.shown(self._names.current(node))[0]):
+        elif valid & (_SET_ACCESS | _SET_ANY_MTIME | k.SET_ATIME):  # the atime is not stored, but it changes the ctime
+            self._changes.set_attributes(node, self._new_attributes(header, node, wanted))
+        if not valid:
             # chown(-1, -1). The kernel sends the same request before a write, so it cannot be refused, and it must
             # keep the bits that the write keeps.
-            self._files.drop_privileges(header, node, unless_capable=True)
-        if wanted.valid & k.SET_ATIME:
-            node.atime_ns = time.time_ns() if wanted.valid & k.SET_ATIME_NOW else wanted.atime_ns
+            owner_uid, _ = self._grants.owners.shown(self._statuses.current(node))
+            if is_owner_or_root(header, owner_uid):
+                self._changes.drop_privileges(header, node, unless_capable=True)
+        if valid & k.SET_ATIME:
+            node.atime_ns = time.time_ns() if valid & k.SET_ATIME_NOW else wanted.atime_ns
         node.kernel_size.begin_setattr(header.pid)
         with node.kernel_size.replacing():  # the kernel never discards the size in this reply
-            return (self._names.attributes_reply(node),)
+            return (self._statuses.attributes_reply(node),)
 
     def _set_access(self, header: k.Header, content: Content, wanted: k.SetAttributes) -> None:
         """Change the mode or the owner of an open file."""
-        node, chown = content.node, wanted.valid & (k.SET_UID | k.SET_GID)
+        node = content.node
+        owner_bits = wanted.valid & _SET_OWNER
         # GNU tar goes on after a failed chown, and would leave a program that runs as root.
-        if content.failed_chown and not chown and wanted.mode & SET_IDS:
+        if content.failed_chown and not owner_bits and wanted.mode & SET_IDS:
             raise os_error(errno.EPERM)
         try:
-            self._files.set_attributes(node, self._new(header, node, wanted))
+            self._changes.set_attributes(node, self._new_attributes(header, node, wanted))
         except DfsError:
-            content.failed_chown |= chown
-            if chown and content.has_changes:
+            content.failed_chown |= owner_bits
+            if owner_bits and content.has_changes:
                 content.clear_set_ids_at_commit()
             raise
-        content.failed_chown &= ~chown
+        content.failed_chown &= ~owner_bits
         if not wanted.valid & k.SET_MODE:
-            self._files.drop_privileges(header, node)  # see `_status_before_chown`
+            self._changes.drop_privileges(header, node)  # see `_status_before_chown`
 
-    def _new(self, header: k.Header, node: Node, wanted: k.SetAttributes) -> NewAttributes:
+    def _new_attributes(self, header: k.Header, node: Node, wanted: k.SetAttributes) -> NewAttributes:
+        """Return the mode, owner and mtime that a request sets. A chown without a mode clears the set-id bits."""
         valid = wanted.valid
-        mode = wanted.mode & PERMISSIONS if valid & k.SET_MODE else None
-        if valid & (k.SET_UID | k.SET_GID) and mode is None:
+        mode = None
+        if valid & k.SET_MODE:
+            mode = wanted.mode & PERMISSIONS
+        elif valid & _SET_OWNER:
             status = self._status_before_chown(node)
-            if (cleared := without_privileges(header, status)) != status.mode:
-                mode = cleared & PERMISSIONS
-        new = NewAttributes(mode=mode)
-        if valid & (k.SET_UID | k.SET_GID):
-            uid, gid = self._names.grants.owners.stored(wanted.uid, wanted.gid, lambda: self._names.current(node).gid)
-            new = NewAttributes(mode, uid if valid & k.SET_UID else None, gid if valid & k.SET_GID else None)
-        if valid & _TIMES:
+            cleared_mode = without_privileges(header, status)
+            if cleared_mode != status.mode:
+                mode = cleared_mode & PERMISSIONS
+        if valid & _SET_OWNER:
+            uid, gid = self._grants.owners.stored(wanted.uid, wanted.gid, lambda: self._statuses.current(node).gid)
+            new = NewAttributes(
+                mode=mode,
+                uid=uid if valid & k.SET_UID else None,
+                gid=gid if valid & k.SET_GID else None,
+            )
+        else:
+            new = NewAttributes(mode=mode)
+        if valid & _SET_ANY_MTIME:
             mtime_ns = time.time_ns() if valid & k.SET_MTIME_NOW else wanted.mtime_ns
-            new = with_mtime(new, self._files.stored_time_ns(mtime_ns))
+            new = with_mtime(new, self._client.stored_time_ns(mtime_ns))
         return new
 
     def _status_before_chown(self, node: Node) -> FileStatus:
-        """Return the status whose set-id bits a chown clears. A new file saves the request: if another client has just
-        set such bits, the result of the chown shows them."""
+        """Return the status whose set-id bits a chown clears.
+
+        A new file without such bits needs no request. If another client has just set them, the result of the chown
+        shows them, and `_set_access` clears them then.
+        """
         content = self._contents.get(node)
-        if content is not None and content.is_new and not (status := content.status).mode & SET_IDS:
-            return status
-        return self._names.fetched(node)
+        if content is not None and content.is_new:
+            status = content.status
+            if not status.mode & SET_IDS:
+                return status
+        return self._statuses.fetch_current(node)
 
     # --- extended attributes --------------------------------------------------------------------------------
 
@@ -139,20 +186,24 @@ class AttributeRequests:
             except PermissionError:  # EACCES would mean that the kernel has not let the caller ask
                 raise os_error(errno.EKEYREJECTED) from None
             return _sized(b"yes", size)
-        if name in (UNSTORED, ABANDONED) and may_control_mount(header):
-            found = self._files.failed_paths() if name == UNSTORED else self._files.abandoned.unreported_paths()
-            rest = f" and {len(found) - UNSTORED_MAX} more" if len(found) > UNSTORED_MAX else ""
-            return _sized((", ".join(map(repr, found[:UNSTORED_MAX])) + rest).encode(), size)
+        if name == UNSTORED and may_control_mount(header):
+            return _sized(_summary(self._files.failed_paths()), size)
+        if name == ABANDONED and may_control_mount(header):
+            return _sized(_summary(self._files.abandoned.unreported_paths()), size)
         if _is_hidden(name):
             raise os_error(errno.EOPNOTSUPP)
-        node = self._names.with_attributes(header) if name in _ACLS else self._nodes[header.node]
-        value = (node.acls if name in _ACLS else self._names.xattrs(node)).get(name)
+        if name in _ACLS:
+            value = self._statuses.with_attributes(header).acls.get(name)
+        else:
+            value = self._statuses.xattrs(self._nodes[header.node]).get(name)
         if value is None or (name == PORTABLE_XATTR and self._hides_metadata(header)):
             raise os_error(errno.ENODATA)
         return _sized(value, size)
 
     def _list_xattrs(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
-        names = [name for name in self._names.xattrs(self._nodes[header.node]) if not _is_hidden(name)]
+        (size,) = body
+        node = self._nodes[header.node]
+        names = [name for name in self._statuses.xattrs(node) if not _is_hidden(name)]
         public = [name for name in names if not name.startswith(_TRUSTED)]
         if public != names and not has_capability(header, CAP_SYS_ADMIN):
             names = public
@@ -160,7 +211,7 @@ class AttributeRequests:
             self._cleared.record_listing(header)
             if self._hides_metadata(header):
                 names.remove(PORTABLE_XATTR)
-        return _sized(b"".join(paths.encode_name(name) + b"\0" for name in names), body[0])
+        return _sized(b"".join(paths.encode_name(name) + b"\0" for name in names), size)
 
     def _set_xattr(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         name, value, flags = body
@@ -169,18 +220,18 @@ class AttributeRequests:
         node = self._nodes[header.node]
         if (content := self._contents.get(node)) is not None:
             content.end_append(header.pid)
-        new = (
-            self._new_acl(header, value)
-            if name == acl.ACCESS
-            else NewAttributes(xattrs=((name, value),), xattr_flags=flags)
-        )
+        if name == acl.ACCESS:
+            new = self._new_acl(header, value)
+        else:
+            new = NewAttributes(xattrs=((name, value),), xattr_flags=flags)
         try:
             if name == PORTABLE_XATTR:
-                ignored = os.XATTR_CREATE if self._hides_metadata(header) else 0
-                self._files.set_object_metadata(node, value, flags & ~ignored)
+                if self._hides_metadata(header):  # for the caller, the attribute does not exist
+                    flags &= ~os.XATTR_CREATE
+                self._changes.set_object_metadata(node, value, flags)
                 self._cleared.show(header)
             else:
-                self._files.set_attributes(node, new)
+                self._changes.set_attributes(node, new)
         except LimitExceeded:
             raise os_error(errno.ENOSPC) from None  # as on a local disk; programs go on without the attribute
         node.no_xattrs_s = NEVER
@@ -188,20 +239,23 @@ class AttributeRequests:
 
     def _new_acl(self, header: k.Header, value: bytes) -> NewAttributes:
         """Return the change that sets an access ACL. Like chmod, it clears setgid unless the caller is in the group."""
-        node = self._names.with_attributes(header)
-        status = self._names.current(node)
-        mode = status.mode
-        if mode & stat.S_ISGID and not may_keep_setgid(header, self._names.grants.owners.shown(status)[1]):
-            mode &= ~stat.S_ISGID
-        return NewAttributes(mode=None if mode == status.mode else mode & PERMISSIONS, xattrs=((acl.ACCESS, value),))
+        node = self._statuses.with_attributes(header)
+        status = self._statuses.current(node)
+        mode = None
+        if status.mode & stat.S_ISGID:
+            _, gid = self._grants.owners.shown(status)
+            if not may_keep_setgid(header, gid):
+                mode = status.mode & PERMISSIONS & ~stat.S_ISGID
+        return NewAttributes(mode=mode, xattrs=((acl.ACCESS, value),))
 
     def _remove_xattr(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
-        node, name = self._nodes[header.node], body[0]
+        (name,) = body
+        node = self._nodes[header.node]
         try:
             if name == PORTABLE_XATTR:
                 self._remove_object_metadata(header, node)
             else:
-                self._files.set_attributes(node, NewAttributes(xattrs=((name, None),)))
+                self._changes.set_attributes(node, NewAttributes(xattrs=((name, None),)))
         except NoAttribute:
             if name not in _ACLS:  # removing an absent ACL succeeds
                 raise os_error(errno.ENODATA) from None
@@ -211,10 +265,11 @@ class AttributeRequests:
         return not self._shows_s3_metadata or self._cleared.is_hidden(caller)
 
     def _remove_object_metadata(self, caller: k.Header, node: Node) -> None:
+        """Remove the S3 metadata. If that is not permitted, only hide it from a caller that has listed it."""
         if not self._shows_s3_metadata:
             raise os_error(errno.ENODATA)
         try:
-            self._files.set_object_metadata(node, None)
+            self._changes.set_object_metadata(node, None)
         except PermissionError as error:
             if error.errno != errno.EPERM or not self._cleared.hide(caller):
                 raise
@@ -223,6 +278,14 @@ class AttributeRequests:
 def _is_hidden(name: str) -> bool:
     """Return whether an extended attribute is not accessible through the mount."""
     return name == MOUNT_XATTR or (name.startswith(SYSTEM_XATTRS) and name not in _ACLS)
+
+
+def _summary(file_paths: list[str]) -> bytes:
+    """Return a text that names the first `UNSTORED_MAX` paths, and counts the others."""
+    text = ", ".join(repr(path) for path in file_paths[:UNSTORED_MAX])
+    if len(file_paths) > UNSTORED_MAX:
+        text += f" and {len(file_paths) - UNSTORED_MAX} more"
+    return text.encode()
 
 
 def _sized(value: bytes, size: int) -> tuple[bytes, ...]:

@@ -20,25 +20,38 @@ def resolve(client: MountClient, nodes: Nodes, node_id: int, name: str) -> FileS
 
     Raise `Conflict` unless both have a name in the mounted directory. The masters enforce the limits of an access key.
     """
-    root, node = nodes.root, nodes.get(node_id)
-    inode = durable_inode(node_id) if node is None else 0 if node.is_in_snapshot else node.inode
+    root = nodes.root
+    inode = _inode_of(nodes, node_id)
     if not inode or root.is_in_snapshot:
         raise errors.Conflict(f"the file handle of node {node_id} has expired")
     try:
-        top = _path_of(client, root.inode)
+        root_path = _path_of(client, root.inode)
         status = client.lookup(paths.at_inode(inode))
-        if name == ".." and inode != root.inode and _is_inside(status, top):
+        if name == ".." and inode != root.inode and _is_inside(status, root_path):
             status = client.lookup(paths.parent(status.path))
-        if _is_inside(status, top) and (top == paths.ROOT or _path_of(client, root.inode) == top):
+        if _is_inside(status, root_path) and _is_still_at(client, root.inode, root_path):
             return status
     except GONE:
         pass
     raise errors.Conflict(f"inode {inode} is not in the mounted directory")
 
 
+def _inode_of(nodes: Nodes, node_id: int) -> int:
+    """Return the inode to which a node ID refers, or 0 if it cannot be found by its number."""
+    node = nodes.get(node_id)
+    if node is None:
+        return durable_inode(node_id)
+    return 0 if node.is_in_snapshot else node.inode
+
+
 def _path_of(client: MountClient, inode: int) -> str:
     return client.lookup(paths.at_inode(inode)).path
 
 
-def _is_inside(status: FileStatus, top: str) -> bool:
-    return status.link_count > 0 and paths.is_below(status.path, top)
+def _is_inside(status: FileStatus, directory_path: str) -> bool:
+    return status.link_count > 0 and paths.is_below(status.path, directory_path)
+
+
+def _is_still_at(client: MountClient, inode: int, path: str) -> bool:
+    """Return whether a directory still has its path. If it has moved, a comparison with that path proves nothing."""
+    return path == paths.ROOT or _path_of(client, inode) == path

@@ -1,4 +1,9 @@
-"""Handlers for the data of open files: read, write, truncate, fallocate, lseek and copy."""
+"""Handlers for the data of open files: GETATTR, READ, WRITE, LSEEK, FALLOCATE and COPY_FILE_RANGE, and truncation.
+
+A handler finds the file's `Content` by its handle, checks what the access key permits, and passes the operation on.
+Written data stays in the content until it is committed, for example at a close (dfs.mount.handlers.closing). The
+handlers also tell `node.kernel_size` how each reply changes the size that the kernel has cached.
+"""
 
 import contextlib
 import errno
@@ -12,8 +17,13 @@ from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.data.content import Content
 from dfs.mount.data.page_cache import note_direct_write
 from dfs.mount.fuse import protocol as k
-from dfs.mount.handlers.names import Handler, Names, os_error
-from dfs.mount.handlers.open_files import OpenFile, OpenFiles
+from dfs.mount.handlers.attribute_changes import AttributeChanges
+from dfs.mount.handlers.closing import CloseRequests
+from dfs.mount.handlers.handler import Handler, os_error
+from dfs.mount.handlers.names import Names
+from dfs.mount.handlers.open_file import OpenFile
+from dfs.mount.handlers.open_files import OpenFiles
+from dfs.mount.handlers.statuses import Statuses
 from dfs.mount.handover.state import HandoverState
 from dfs.mount.layout import Layout
 from dfs.mount.remote.client import MountClient
@@ -36,14 +46,21 @@ class FileIo:
         self,
         client: MountClient,
         nodes: Nodes,
-        names: Names,
+        statuses: Statuses,
         files: OpenFiles,
+        *,
+        names: Names,
+        changes: AttributeChanges,
+        closing: CloseRequests,
         handover: HandoverState,
     ) -> None:
         self._client = client
         self._nodes = nodes
-        self._names = names
+        self._statuses = statuses
         self._files = files
+        self._names = names
+        self._changes = changes
+        self._closing = closing
         self._handover = handover
         self.handlers: dict[type[k.Body], Handler] = {
             k.GetAttributes: self._get_attributes,
@@ -57,117 +74,155 @@ class FileIo:
     def _refreshed(self, handle: int) -> OpenFile:
         """Return an open file, after fetching its current size."""
         file = self._files.by_handle(handle)
-        file.content.catch_up(self._update(file.content))
+        status = self._update(file.content)
+        file.content.catch_up(status)
         return file
 
     def _update(self, content: Content) -> FileStatus:
         """Fetch the current status of an open file, pass it to its content, and return it."""
-        asked_s, status = time.monotonic(), self._names.status(content.node)
+        asked_s = time.monotonic()
+        status = self._statuses.fetch(content.node)
         content.update(status, asked_s)
         return status
 
+    def _record_change(self, content: Content, status: FileStatus, asked_s: float) -> None:
+        """Take in the result of a change that was sent directly to the masters."""
+        self._nodes.cache_change(content.node, status, asked_s)
+        content.update_after_change(status)
+
+    # --- reading --------------------------------------------------------------------------------------------
+
     def _get_attributes(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
-        """Reply to GETATTR. On a read-only handle a read follows, so appended data is committed first: the kernel
-        blocks appends while it reads the last page."""
+        """Reply to GETATTR.
+
+        On a read-only handle a read follows, so appended data is committed first: the kernel blocks appends while it
+        reads the last page.
+        """
+        flags, handle = body
         self._nodes.barriers.wait(header)
-        file = self._files.find(body[1]) if body[0] & k.GET_HANDLE else None
+        file = self._files.find(handle) if flags & k.GET_HANDLE else None
         if file is not None and not file.is_writable and not file.is_direct:
             file.content.end_append(header.pid)
             file.content.commit_appends_quietly()
-        return (self._names.attributes_reply(self._nodes[header.node]),)
+        return (self._statuses.attributes_reply(self._nodes[header.node]),)
 
     def _read(self, header: k.Header, body: k.Body) -> tuple[memoryview]:
-        handle, offset, size = body[:3]
+        handle, offset, size = body
         file = self._files.by_handle(handle)
-        file.content.end_append(header.pid)
+        content = file.content
+        content.end_append(header.pid)
         if not file.is_writable:
-            self._files.use_prefetched(file.content, may_wait=True)
+            self._files.use_prefetched(content, may_wait=True)
         if file.is_direct:
-            return (file.content.read(offset, size, is_direct=True),)
+            return (content.read(offset, size, is_direct=True),)
         file.node.paged_s = time.monotonic()
-        found, tries = file.content.read(offset, size), READS_MAX
+        data = content.read(offset, size)
+        attempts = 1
         # The kernel pads a short read with zeros, which a program would see if the size has grown meanwhile.
-        while len(found) < size and offset + len(found) < file.content.size and (tries := tries - 1):
-            found = file.content.read(offset, size)
-        if len(found) < size:
-            file.node.kernel_size.may_shrink_to(offset + len(found))
-        return (found,)
-
-    def _write(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
-        handle, offset, data, write_flags, flags = body  # the current `flags`, which F_SETFL can change
-        file, request = self._files.by_handle(handle), header.unique & ~k.RESENT
-        if not write_flags & k.WRITE_FROM_CACHE:  # the descriptor may have been passed to another session
-            file.content.add_writer(session := session_of(header.pid))
-            file.content.last_writer = handle, session
-        if write_flags & k.WRITE_KILL_SUIDGID:
-            self._files.drop_privileges(header, file.node)
-            if not file.content.is_current:  # another client may have set some
-                file.content.clear_set_ids_at_commit()
-        if file.is_direct and not write_flags & k.WRITE_FROM_CACHE:  # the kernel does this for buffered writes only
-            file.content.drop_capability(self._names.xattrs)
-        if not file.is_appending or not flags & os.O_APPEND or write_flags & k.WRITE_FROM_CACHE:
-            if request == header.unique:  # else the previous daemon has checked, and may have the data
-                self._files.require_permitted(file.content, offset)
-            file.content.end_append(header.pid)
-            is_mapped = bool(write_flags & k.WRITE_FROM_CACHE)
-            file.content.write(offset, data, file.draft.for_write(time.monotonic()), is_mapped=is_mapped)
-            if file.is_direct:
-                note_direct_write(file.node)
-        elif request == header.unique or request not in self._handover.appended:  # else the previous daemon has it
-            self._files.require_permitted(file.content)
-            file.content.append(data, request, header.pid)
-        file.has_written = True
-        if flags & os.O_DSYNC:  # the kernel sends no FSYNC after a direct write
-            self._files.sync(file, header)
-        file.node.kernel_size.written(offset, offset + len(data), header.pid)
-        return (k.written(len(data)),)
+        while len(data) < size and offset + len(data) < content.size and attempts < READS_MAX:
+            data = content.read(offset, size)
+            attempts += 1
+        if len(data) < size:
+            file.node.kernel_size.may_shrink_to(offset + len(data))
+        return (data,)
 
     def _seek(self, _header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         """Find the next data or hole, for SEEK_DATA or SEEK_HOLE. A file without holes needs no request."""
         handle, offset, whence = body
         file = self._files.by_handle(handle)
-        status = self._names.current(file.node)
-        if file.content.dirty_status() is None and status.version != file.content.status.version:
-            file.content.update(status)
-        size, to_hole = max(status.size, file.content.size), whence == os.SEEK_HOLE
+        content = file.content
+        status = self._statuses.current(file.node)
+        if content.dirty_status() is None and status.version != content.status.version:
+            content.update(status)
+        size = max(status.size, content.size)
         if offset >= size:
             raise os_error(errno.ENXIO)
-        found = size if to_hole else offset
+        to_hole = whence == os.SEEK_HOLE
         if status.hole_size:
-            found = file.content.seek(offset, to_hole=to_hole)
-        if found >= size and not to_hole:
+            position = content.seek(offset, to_hole=to_hole)
+        elif to_hole:
+            position = size  # the end of a file counts as a hole
+        else:
+            position = offset
+        if position >= size and not to_hole:
             raise os_error(errno.ENXIO)
-        return (k.position(min(found, size)),)
+        return (k.position(min(position, size)),)
 
-    def truncate(self, caller: k.Header, node: Node, size: int, handle: int | None, *, is_killing: bool) -> None:
-        """Change the size of a file. Without a handle no close will follow, so the change is committed immediately.
+    # --- writing --------------------------------------------------------------------------------------------
 
-        `is_killing`: clear the set-id bits first.
-        """
-        if handle is not None:
-            file = self._files.by_handle(handle)
-            content = file.content
-            content.require_usable()
-            if not size and not file.is_nonblocking:  # truncate(1) opens with O_NONBLOCK, and no data follows
-                content.admit_rewrite()
-            content.add_writer(session_of(caller.pid))
-            layout = None if size else self._files.layout(content.node)
-            status = self._update(content) if layout is None else layout.status
-            if is_killing:
-                if layout is not None:
-                    content.update(layout.status)
-                self._files.drop_privileges(caller, node)
-            self._resize(caller, content, size, status, layout, draft=file.draft.for_truncation(time.monotonic()))
-            return
+    def _write(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
+        """Add data to the content of a file, at an offset or as an append."""
+        handle, offset, data, write_flags, flags = body  # the current `flags`, which F_SETFL can change
+        file = self._files.by_handle(handle)
+        content = file.content
+        request = header.unique & ~k.RESENT
+        is_resent = request != header.unique
+        is_mapped = bool(write_flags & k.WRITE_FROM_CACHE)  # the kernel is writing back a page of a mapping
+
+        if not is_mapped:  # the descriptor may have been passed to another session
+            session = session_of(header.pid)
+            content.add_writer(session)
+            content.last_writer = (handle, session)
+        if write_flags & k.WRITE_KILL_SUIDGID:
+            self._changes.drop_privileges(header, file.node)
+            if not content.is_current:  # another client may have set some
+                content.clear_set_ids_at_commit()
+        if file.is_direct and not is_mapped:  # the kernel does this for buffered writes only
+            content.drop_capability(self._statuses.xattrs)
+
+        is_append = file.is_appending and flags & os.O_APPEND and not is_mapped
+        if is_append:
+            is_duplicate = is_resent and request in self._handover.appended  # the previous daemon has appended it
+            if not is_duplicate:
+                self._files.require_permitted(content)
+                content.append(data, request, header.pid)
+        else:
+            if not is_resent:  # otherwise the previous daemon has checked, and may have the data
+                self._files.require_permitted(content, offset)
+            content.end_append(header.pid)
+            secret = file.draft.for_write(time.monotonic())
+            content.write(offset, data, secret, is_mapped=is_mapped)
+            if file.is_direct:
+                note_direct_write(file.node)
+
+        file.has_written = True
+        if flags & os.O_DSYNC:  # the kernel sends no FSYNC after a direct write
+            self._closing.sync(file, header)
+        file.node.kernel_size.written(offset, offset + len(data), header.pid)
+        return (k.written(len(data)),)
+
+    # --- changing the size ----------------------------------------------------------------------------------
+
+    def truncate_handle(self, caller: k.Header, node: Node, handle: int, size: int, *, clears_set_ids: bool) -> None:
+        """Change the size of an open file, as ftruncate(2) does."""
+        file = self._files.by_handle(handle)
+        content = file.content
+        content.require_usable()
+        if size == 0 and not file.is_nonblocking:  # truncate(1) opens with O_NONBLOCK, and no data follows
+            content.admit_rewrite()
+        content.add_writer(session_of(caller.pid))
+        layout = self._files.layout(content.node) if size == 0 else None
+        status = self._update(content) if layout is None else layout.status
+        if clears_set_ids:
+            if layout is not None:
+                content.update(layout.status)
+            self._changes.drop_privileges(caller, node)
+        secret = file.draft.for_truncation(time.monotonic())
+        self._resize(caller, content, size, status=status, layout=layout, draft=secret)
+
+    def truncate_path(self, caller: k.Header, node: Node, size: int, *, clears_set_ids: bool) -> None:
+        """Change the size of a file, as truncate(2) does. No close will follow, so this commits immediately."""
         content, status, _ = self._files.acquire(node)
         try:
             self._names.require_named(caller, node, status)
             content.add_writer(session_of(caller.pid))
-            if is_killing:
-                self._files.drop_privileges(caller, node)
+            if clears_set_ids:
+                self._changes.drop_privileges(caller, node)
             is_behind = content.is_late and revision_of(status) > revision_of(content.status)
-            layout = self._files.layout(node) if is_behind and not size else None  # it drops the failed changes
-            self._resize(caller, content, size, status, layout, is_immediate=True)
+            layout = None
+            if is_behind and size == 0:  # with a layout, the truncation drops the changes whose commit has failed
+                layout = self._files.layout(node)
+            self._resize(caller, content, size, status=status, layout=layout, is_immediate=True)
         finally:
             self._files.release(content)
 
@@ -176,12 +231,13 @@ class FileIo:
         caller: k.Header,
         content: Content,
         size: int,
+        *,
         status: FileStatus,
         layout: Layout | None,
-        *,
         draft: bytes = b"",
         is_immediate: bool = False,
     ) -> None:
+        """Truncate or extend a content. `status` was just fetched. `layout` has the extents of a file to be emptied."""
         if layout is None:
             content.merge_before_resize(size, status)
         self._files.require_permitted(content, size)
@@ -199,28 +255,74 @@ class FileIo:
         file = self._refreshed(handle)
         content = file.content
         content.settle()
-        self._files.drop_privileges(header, file.node, unless_capable=True)
-        is_zeroed = mode & (PUNCH_HOLE | ZERO_RANGE) and offset < content.size
-        if is_zeroed:
-            content.commit()
-            if (zeroed := min(length, content.size - offset)) > 0:
-                asked_s = time.monotonic()
-                with drafting(file.draft.for_write(asked_s)):
-                    status = self._files.committer.free_range(file.node.path, content.status, offset, zeroed)
-                self._changed(content, status, asked_s)
-        if not mode & KEEP_SIZE and offset + length > content.size:
-            content.truncate(offset + length, draft=file.draft.for_write(time.monotonic()))
-            file.node.kernel_size.written(offset, offset + length, header.pid)
-        elif not is_zeroed and not mode & PUNCH_HOLE and self._files.may_change(file.node):
-            content.set_attributes(with_mtime(NOTHING_NEW, time.time_ns()))
+        self._changes.drop_privileges(header, file.node, unless_capable=True)
+        is_zeroing = mode & (PUNCH_HOLE | ZERO_RANGE) and offset < content.size
+        if is_zeroing:
+            self._punch_hole(file, offset, length)
+        end = offset + length
+        if not mode & KEEP_SIZE and end > content.size:
+            content.truncate(end, draft=file.draft.for_write(time.monotonic()))
+            file.node.kernel_size.written(offset, end, header.pid)
+        elif not is_zeroing and not mode & PUNCH_HOLE and self._files.may_change(file.node):
+            content.set_attributes(with_mtime(NOTHING_NEW, time.time_ns()))  # only the mtime changes
         return ()
 
-    def _changed(self, content: Content, status: FileStatus, asked_s: float) -> None:
-        self._nodes.cache_change(content.node, status, asked_s)
-        content.update_after_change(status)
+    def _punch_hole(self, file: OpenFile, offset: int, length: int) -> None:
+        """Commit a file, and turn the part of a range that lies within it into a hole."""
+        content = file.content
+        content.commit()
+        length = min(length, content.size - offset)
+        if length <= 0:
+            return
+        asked_s = time.monotonic()
+        with drafting(file.draft.for_write(asked_s)):
+            status = self._files.committer.free_range(file.node.path, content.status, offset, length)
+        self._record_change(content, status, asked_s)
 
-    def _check_replacement(self, source: Content, target: Content) -> None:
-        """Make the kernel write a copy that the quota would refuse, so that the target is not emptied on its own."""
+    # --- copying --------------------------------------------------------------------------------------------
+
+    def _copy(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
+        """Append a whole file to another one by sharing its chunks, as `cp` requests.
+
+        For any other range, and after most failures, EOPNOTSUPP makes the kernel copy the bytes.
+        """
+        source_handle, source_offset, _target_node, target_handle, target_offset, length, _flags = body
+        # Each step gets the handles again, because a commit can cancel a rewrite, and so end a handle.
+        self._check_room(self._files.by_handle(source_handle).content, self._files.by_handle(target_handle).content)
+        self._files.by_handle(source_handle).commit(header)
+        self._files.by_handle(target_handle).commit(header)
+        source = self._refreshed(source_handle)
+        target = self._refreshed(target_handle)
+        asked_s = time.monotonic()
+        target.has_written = True
+        size = source.content.size
+        source_revision = revision_of(source.content.status)
+        if not self._handover.calls.pending:  # otherwise the previous daemon may have changed the target
+            is_whole_file = source_offset == 0 and 0 < size <= min(length, k.COPY_SIZE_MAX)
+            if not is_whole_file or target_offset != target.content.size or source.node is target.node:
+                raise os_error(errno.EOPNOTSUPP)
+
+        self._changes.drop_privileges(header, target.node, unless_capable=True)
+        status = self._concat(source, target, asked_s)
+        has_expected_size = status.size == target_offset + size
+        if not has_expected_size and revision_of(self._statuses.fetch(source.node)) == source_revision:
+            # Concat is unconditional, and another client has moved the end of the target. Undo the copy.
+            with contextlib.suppress(errors.Conflict):
+                self._files.committer.truncate_revision(target.node.path, status, max(0, status.size - size))
+            raise os_error(errno.EOPNOTSUPP)
+        self._record_change(target.content, status, asked_s)
+        if status.size <= target_offset:
+            raise os_error(errno.EOPNOTSUPP)
+        copied = min(status.size - target_offset, size)
+        target.node.kernel_size.written(target_offset, target_offset + copied, header.pid)
+        return (k.written(copied),)
+
+    def _check_room(self, source: Content, target: Content) -> None:
+        """Raise EOPNOTSUPP if a copy replaces the content of its target, and a quota would refuse it.
+
+        The copy would first commit the empty target on its own. The kernel's writes are committed together with that
+        truncation instead.
+        """
         growth = source.size - target.status.size
         if target.is_only_emptied and growth > 0 and not self._handover.calls.pending:
             try:
@@ -228,39 +330,12 @@ class FileIo:
             except errors.QuotaExceeded:
                 raise os_error(errno.EOPNOTSUPP) from None
 
-    def _copy(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
-        """Append a whole file to another one by sharing its chunks, as `cp` requests. For any other range, EOPNOTSUPP
-        makes the kernel copy the bytes."""
-        handle, offset, _, target_handle, target_offset, length, _ = body
-        self._check_replacement(self._files.by_handle(handle).content, self._files.by_handle(target_handle).content)
-        for one in handle, target_handle:
-            self._files.by_handle(one).commit(header)
-        source, target, asked_s = self._refreshed(handle), self._refreshed(target_handle), time.monotonic()
-        target.has_written = True
-        size, revision = source.content.size, revision_of(source.content.status)
-        if not self._handover.calls.pending and (  # otherwise the previous daemon may have changed the target
-            offset
-            or not 0 < size <= min(length, k.COPY_SIZE_MAX)
-            or target_offset != target.content.size
-            or source.node is target.node
-        ):
-            raise os_error(errno.EOPNOTSUPP)
-        self._files.drop_privileges(header, target.node, unless_capable=True)
+    def _concat(self, source: OpenFile, target: OpenFile, asked_s: float) -> FileStatus:
+        """Ask the masters to append the extents of one file to another, and return the target's new status."""
         try:
             with drafting(target.draft.for_write(asked_s)):
-                status = self._client.concat(target.node.path, [source.node.path], keep_sources=True)
+                return self._client.concat(target.node.path, [source.node.path], keep_sources=True)
         except errors.DfsError as error:
             if error.may_have_happened:  # it could still be applied, after the kernel's own copy
                 raise
             raise os_error(errno.EOPNOTSUPP) from None  # for example, for a source in a snapshot
-        if status.size != target_offset + size and revision_of(self._names.status(source.node)) == revision:
-            # Concat is unconditional, and another client has moved the end of the target.
-            with contextlib.suppress(errors.Conflict):
-                self._files.committer.truncate_revision(target.node.path, status, max(0, status.size - size))
-            raise os_error(errno.EOPNOTSUPP)
-        self._changed(target.content, status, asked_s)
-        if status.size <= target_offset:
-            raise os_error(errno.EOPNOTSUPP)
-        copied = min(status.size - target_offset, size)
-        target.node.kernel_size.written(target_offset, target_offset + copied, header.pid)
-        return (k.written(copied),)

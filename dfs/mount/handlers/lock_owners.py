@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 
 from dfs.mount.handover.formats import LockOwnerNote
 from dfs.mount.handover.state import HandoverState
+from dfs.net.parts import FileLock
 from dfs.system.waits import Condition
 
 RELEASE_GAP_MAX_S: Final = 0.25  # how long a RELEASE that the kernel has queued may take to reach its handler
@@ -21,17 +22,23 @@ CLOSED_FOR_S: Final = 1.0  # how long after a FLUSH a RELEASE is expected
 
 
 class Owner(NamedTuple):
-    """An owner of one kind of locks on one file. `id` is a kernel address in disguise, so it is reused."""
+    """An owner of one kind of locks on one file. `id` is derived from a kernel address, so it is reused."""
 
     inode: int
     id: int
     is_flock: bool
 
 
+def owner_of(lock: FileLock) -> Owner:
+    return Owner(lock.inode, lock.owner, lock.is_flock)
+
+
 @dataclass(slots=True)
 class _Handle:
+    """A file handle through which a lock was requested."""
+
     owners: dict[Owner, int] = field(default_factory=dict)  # with the slot of each one's record
-    flushed_s: float = -math.inf
+    flushed_s: float = -math.inf  # the time of its last FLUSH
     is_releasing: bool = False
 
 
@@ -42,9 +49,10 @@ class LockOwners:
         self._handover = handover
         self._changed = Condition()
         self._handles: dict[int, _Handle] = {}
-        self._by_owner: dict[Owner, set[int]] = {}
-        for record, note in handover.lock_owners():
-            self._register(record.key, Owner(note.inode, note.owner, note.is_flock), record.slot)
+        self._by_owner: dict[Owner, set[int]] = {}  # the handles of each owner
+        with self._changed:
+            for record, note in handover.lock_owners():
+                self._register(record.key, Owner(note.inode, note.owner, note.is_flock), record.slot)
 
     def __contains__(self, handle: int) -> bool:
         """Return whether an owner has locked through a handle."""
@@ -54,19 +62,27 @@ class LockOwners:
         """Register an owner that is about to lock through a handle. Wait while a closed file with the same owner ID is
         being unlocked."""
         with self._changed:
-            self._changed.wait_for(lambda: not any(known.is_releasing for known in self._handles_of(owner)))
+            self._changed.wait_for(lambda: not any(state.is_releasing for state in self._handles_of(owner)))
             self._register_new(handle, owner)
 
     def _register_new(self, handle: int, owner: Owner) -> None:
+        """Register an owner and save its record, unless it is registered for this handle."""
+        assert self._changed.locked()
         if handle not in self._by_owner.get(owner, ()):
-            self._register(handle, owner, self._handover.save_lock_owner(handle, LockOwnerNote(*owner)))
+            note = LockOwnerNote(inode=owner.inode, owner=owner.id, is_flock=owner.is_flock)
+            slot = self._handover.save_lock_owner(handle, note)
+            self._register(handle, owner, slot)
 
     def _register(self, handle: int, owner: Owner, slot: int) -> None:
-        self._handles.setdefault(handle, _Handle()).owners[owner] = slot
+        assert self._changed.locked()
+        state = self._handles.setdefault(handle, _Handle())
+        state.owners[owner] = slot
         self._by_owner.setdefault(owner, set()).add(handle)
 
     def _unregister(self, handle: int, owner: Owner) -> None:
-        self._handover.records.drop([self._handles[handle].owners.pop(owner)])
+        assert self._changed.locked()
+        slot = self._handles[handle].owners.pop(owner)
+        self._handover.records.drop([slot])
         self._by_owner[owner].remove(handle)
         if not self._by_owner[owner]:
             del self._by_owner[owner]
@@ -79,19 +95,23 @@ class LockOwners:
         with self._changed:
             if handle in self._handles:
                 self._handles[handle].flushed_s = time.monotonic()
-            for known in tuple(self._by_owner.get(process, ())):
-                self._unregister(known, process)
+            for used_handle in tuple(self._by_owner.get(process, ())):
+                self._unregister(used_handle, process)
 
     def begin_release(self, handle: int, unrecorded: list[Owner]) -> list[Owner]:
-        """Return the owners to unlock at the RELEASE of a handle; `end_release` must follow. `unrecorded`: further
-        candidates. An owner that another handle uses is left out: its ID belongs to a new open file."""
+        """Return the owners to unlock at the RELEASE of a handle; `end_release` must follow.
+
+        The candidates are the registered owners and `unrecorded`. One that another open handle uses is left out: its
+        ID now belongs to a new open file.
+        """
         with self._changed:
             for owner in unrecorded:
                 self._register_new(handle, owner)
-            if (known := self._handles.get(handle)) is None:
+            state = self._handles.get(handle)
+            if state is None:
                 return []
-            known.is_releasing = True
-            return [owner for owner in known.owners if all(one.is_releasing for one in self._handles_of(owner))]
+            state.is_releasing = True
+            return [owner for owner in state.owners if all(used.is_releasing for used in self._handles_of(owner))]
 
     def end_release(self, handle: int) -> None:
         """Forget a handle whose locks have been released."""
@@ -106,11 +126,12 @@ class LockOwners:
         """If the file of an owner may just have been closed, wait for its RELEASE. Return whether the owner is gone."""
         asked_s = time.monotonic()
         with self._changed:
-            while handles := self._handles_of(owner):
+            while states := self._handles_of(owner):
                 left_s = asked_s + RELEASE_GAP_MAX_S - time.monotonic()
-                if any(handle.is_releasing for handle in handles):
+                was_just_closed = all(state.flushed_s > asked_s - CLOSED_FOR_S for state in states)
+                if any(state.is_releasing for state in states):
                     self._changed.wait()  # bounded by the timeouts of the commit and the unlock
-                elif left_s > 0 and all(handle.flushed_s > asked_s - CLOSED_FOR_S for handle in handles):
+                elif left_s > 0 and was_just_closed:
                     self._changed.wait(left_s)
                 else:
                     return False

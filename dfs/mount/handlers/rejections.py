@@ -1,4 +1,10 @@
-"""Reports rejected deferred changes with EIO: before a request that could build on them, and after one that syncs."""
+"""Reports to programs, with EIO, that the masters have rejected a deferred change.
+
+With close=async, the request for a change has succeeded long before the change can be rejected. A rejection therefore
+leaves *marks* on its subjects, such as a session or an inode (dfs.mount.write_back.rejections). This module wraps the
+handlers, so that the next request which concerns a marked subject fails: before it runs if it could build on the
+rejected change, and after it has run if it syncs.
+"""
 
 import os
 from collections.abc import Iterable, Iterator, Mapping
@@ -9,13 +15,11 @@ from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.data.content import Content
 from dfs.mount.device import STORED
 from dfs.mount.fuse import protocol as k
-from dfs.mount.handlers.names import Handler
+from dfs.mount.handlers.handler import Answer, Handler
 from dfs.mount.handover.calls import CallJournal
 from dfs.mount.remote.fencing import session_of
 from dfs.mount.write_back.rejections import INODE, SESSION, WHOLE_MOUNT, Rejections, Subject
 from dfs.net.parts import Kind
-
-_Answer = tuple[bytes | bytearray | memoryview, ...] | None
 
 
 class RejectionReports:
@@ -24,21 +28,25 @@ class RejectionReports:
     def __init__(
         self, rejections: Rejections, nodes: Nodes, contents: Mapping[Node, Content], calls: CallJournal
     ) -> None:
-        self._rejections, self._nodes, self._contents, self._calls = rejections, nodes, contents, calls
+        self._rejections = rejections
+        self._nodes = nodes
+        self._contents = contents
+        self._calls = calls
 
     def around(
         self, handlers: Mapping[type[k.Body], Handler], mutating: Iterable[type[k.Body]]
     ) -> dict[type[k.Body], Handler]:
-        """Return the handlers that replace some of `handlers`."""
+        """Return the wrapped handlers that replace some of `handlers`. The `mutating` requests change something."""
         wrapped: dict[type[k.Body], Handler] = {}
-        for body in (*mutating, k.Open):
-            wrapped[body] = partial(self._change, handlers[body])
-        for body in (k.Fsync, k.FsyncDirectory, k.Write, k.GetXattr):
-            wrapped[body] = partial(self._sync, handlers[body])
+        for body_type in (*mutating, k.Open):
+            wrapped[body_type] = partial(self._report_before, handlers[body_type])
+        for body_type in (k.Fsync, k.FsyncDirectory, k.Write, k.GetXattr):
+            wrapped[body_type] = partial(self._report_after, handlers[body_type])
         return wrapped
 
-    def _change(self, handler: Handler, header: k.Header, body: k.Body) -> _Answer:
-        if (self._rejections.marks or header.unique & k.RESENT) and not self._calls.pending:  # else it was executed
+    def _report_before(self, handler: Handler, header: k.Header, body: k.Body) -> Answer:
+        may_have_report = self._rejections.marks or header.unique & k.RESENT
+        if may_have_report and not self._calls.pending:  # with pending calls, the previous daemon has executed it
             self._report(header, body)
         try:
             return handler(header, body)
@@ -46,13 +54,14 @@ class RejectionReports:
             self._report(header, body)
             raise
 
-    def _sync(self, handler: Handler, header: k.Header, body: k.Body) -> _Answer:
+    def _report_after(self, handler: Handler, header: k.Header, body: k.Body) -> Answer:
         answer = handler(header, body)
         if self._rejections.marks or header.unique & k.RESENT:
             self._report(header, body)
         return answer
 
     def _report(self, header: k.Header, body: k.Body) -> None:
+        """Raise EIO if a request concerns a marked subject, and remove those marks."""
         marked = [subject for subject in self._subjects(header, body) if subject in self._rejections.marks]
         if marked:
             for content in tuple(self._contents.values()):  # without the marks, its data would be committed
@@ -60,26 +69,30 @@ class RejectionReports:
         self._rejections.report(header.unique, marked)
 
     def _subjects(self, header: k.Header, body: k.Body) -> Iterator[Subject]:
-        nodes = [self._nodes.get(header.node)]
+        """Yield the subjects whose marks make a request fail."""
+        node = self._nodes.get(header.node)
+        affected = [node]
         match body:
-            case k.Open() if not body.flags & (os.O_ACCMODE | os.O_TRUNC):
+            case k.Open() if not body.flags & (os.O_ACCMODE | os.O_TRUNC):  # it only reads
                 return
             case k.Write() if not body.flags & os.O_DSYNC:
                 return
-            case k.GetXattr() if body.name != STORED:
+            case k.GetXattr() if body.name != STORED:  # only reading that attribute syncs
                 return
             case k.FsyncDirectory() | k.GetXattr():
                 yield WHOLE_MOUNT
             case k.Rename():
-                nodes = [self._child(header.node, body.name), self._child(body.new_parent, body.new_name)]
+                affected = [self._child(header.node, body.name), self._child(body.new_parent, body.new_name)]
             case k.Link():
-                nodes = [self._nodes.get(body.node)]
+                affected = [self._nodes.get(body.node)]
             case k.CopyRange():
-                nodes = [self._nodes.get(body.target_node)]
-            case _ if nodes[0] is not None and nodes[0].kind is Kind.DIRECTORY:  # its mark is for its fsync or rename
-                nodes = []
+                affected = [self._nodes.get(body.target_node)]
+            case _ if node is not None and node.kind is Kind.DIRECTORY:  # only its fsync or rename reports its mark
+                affected = []
         yield SESSION, session_of(header.pid)
-        yield from ((INODE, node.inode) for node in nodes if node is not None)
+        for affected_node in affected:
+            if affected_node is not None:
+                yield INODE, affected_node.inode
 
     def _child(self, directory_id: int, name: str) -> Node | None:
         directory = self._nodes.get(directory_id)

@@ -35,7 +35,10 @@ def is_connection_lock(lock: FileLock) -> bool:
 
 def may_use_wal(header: bytes) -> bool:
     """Return whether a database that starts with these bytes may be in WAL mode. An encrypted one does not tell."""
-    return bool(header) and not (header.startswith(MAGIC) and header.endswith(ROLLBACK_VERSIONS))
+    if not header:
+        return False
+    has_rollback_journal = header.startswith(MAGIC) and header.endswith(ROLLBACK_VERSIONS)
+    return not has_rollback_journal
 
 
 def wal_files(database: Node) -> Iterator[Node]:
@@ -51,10 +54,14 @@ def is_spent_journal(holder: DelegatingHolder, parent: Node, name: str) -> bool:
 
     Such a file must skip the trash: if it returned with its directory, SQLite would roll the database back.
     """
-    database = parent.children.get(name.rpartition("-")[0]) if name.endswith(JOURNAL_SUFFIXES) else None
+    if not name.endswith(JOURNAL_SUFFIXES):
+        return False
+    database_name, _, _ = name.rpartition("-")
+    database = parent.children.get(database_name)
     if database is None:
         return False
-    wanted = FileLock(database.inode, 0, False, False, *SHARED_RANGE)
+    start, end = SHARED_RANGE
+    wanted = FileLock(inode=database.inode, owner=0, is_flock=False, is_exclusive=False, start=start, end=end)
     return any(granted.is_exclusive for granted in holder.locks_in_range(wanted))
 
 
@@ -65,9 +72,11 @@ class ConnectionLocks:
         self, holder: DelegatingHolder, take: Callable[[FileLock], m.LockReply], read_start: Callable[[str, int], bytes]
     ) -> None:
         """`take` tries to take a lock. `read_start` returns the first committed bytes of a file."""
-        self._holder, self._take, self._read_start = holder, take, read_start
-        self._lock = threading.Lock()
-        # By inode. A lock that may yet be refused must not admit the mount's other processes.
+        self._holder = holder
+        self._take = take
+        self._read_start = read_start
+        self._lock = threading.Lock()  # guards `_mutexes`
+        # By inode. They serialize the requests, because a lock that may yet be refused must not admit other processes.
         self._mutexes: WeakValueDictionary[int, threading.Lock] = WeakValueDictionary()
 
     def take(self, node: Node, lock: FileLock) -> m.LockReply:
@@ -77,15 +86,17 @@ class ConnectionLocks:
         with mutex:
             is_downgrade = lock.owner in self._holder.owners_in_range(lock)
             reply = self._take(lock)
-            if reply.blocker is not None or is_downgrade or self._holder.owners_in_range(lock) - {lock.owner}:
+            if reply.blocker is not None or is_downgrade:
+                return reply
+            if self._holder.owners_in_range(lock) - {lock.owner}:  # this mount has been admitted already
                 return reply
             try:
-                other = self._holder.blocker(replace(lock, is_exclusive=True))  # no request under a delegation
-                is_shared = other.blocker is not None and other.holder != self._holder.id
-                if not is_shared or not may_use_wal(self._read_start(node.path, HEADER_SIZE)):
+                probe = self._holder.blocker(replace(lock, is_exclusive=True))  # no request under a delegation
+                is_used_elsewhere = probe.blocker is not None and probe.holder != self._holder.id
+                if not is_used_elsewhere or not may_use_wal(self._read_start(node.path, HEADER_SIZE)):
                     return reply
             except BaseException:
                 self._holder.give_up(lock)
                 raise
             self._holder.give_up(lock)
-            return other
+            return probe

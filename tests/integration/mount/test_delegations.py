@@ -668,7 +668,7 @@ def test_a_remote_waiter_is_not_overtaken_by_a_local_handoff(plain: Mount, there
 def test_a_blocked_request_outlasts_an_outage(plain: Mount, there: Mount) -> None:
     plain.cut_off()
     replied = plain.wait()
-    requests = plain.filesystem._locks._waiting
+    requests = plain.filesystem._locks._blocked._waiting
     wait_until(lambda: any(one.pause_s > 0.05 for one in tuple(requests.values())), WAIT_S, "several polls have failed")
     plain.is_cut_off = False
     assert replied.wait(WAIT_S)

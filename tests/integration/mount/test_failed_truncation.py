@@ -76,7 +76,9 @@ def test_an_unanswered_truncation_of_failed_changes_is_completed_or_reported(
         if then == "restart":
             failed.server = failed.server.successor()
             files = failed.server.filesystem._files
-            wait_until(lambda: files._retrying or not files._contents, 60, "the first retry has failed")
+            wait_until(
+                lambda: files.background_commits.retrying or not files._contents, 60, "the first retry has failed"
+            )
     if then == "write":
         other.write_at(failed.path, 0, b"F")
     assert bool(failed.warning()) == (then == "write")

@@ -148,7 +148,7 @@ def test_a_removed_grant_fails_no_deferred_change_of_another(cluster, admin, key
         for directory in directories:  # acquiring a delegation sends the queue
             close(mount, written(mount, directory, "first", b""))
         for session, directory in enumerate(directories, 1):
-            for module in "filesystem", "handlers.open_files", "handlers.file_io", "handlers.rejections":
+            for module in "filesystem", "handlers.opening", "handlers.file_io", "handlers.rejections":
                 monkeypatch.setattr(f"dfs.mount.{module}.session_of", lambda _, session=session: session)
             close(mount, written(mount, directory, "file", LARGE))
         assert {f"{gone}/file", f"{key.project}/file"} <= set(mount.client.write_back.unsent_paths())

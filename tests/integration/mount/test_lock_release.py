@@ -151,5 +151,5 @@ def test_an_interrupted_request_does_not_release_the_lock_of_its_retry(daemon: S
     retry.join(0.5)  # time to overtake the first request, if it can
     go_on.set()
     retry.join()
-    wait_until(lambda: locks._thread is None, 30, "both requests are finished")
+    wait_until(lambda: locks._blocked._thread is None, 30, "both requests are finished")
     assert owners(daemon) == [OPEN_FILE]

@@ -14,7 +14,7 @@ import pytest
 
 from dfs.errors import Conflict
 from dfs.mount.fuse import protocol as k
-from dfs.mount.handlers.stale_paths import StalePaths
+from dfs.mount.handlers.stale_retries import StaleRetries
 from dfs.testing.cluster import ClusterUnderTest
 from tests.differential.differences import seeds
 from tests.differential.mount_runner import Worker
@@ -257,7 +257,7 @@ def test_a_retry_passes_while_another_thread_finds_the_old_directory(counted, ot
     with pytest.raises(Conflict, match="was replaced"):
         counted.ask(k.ReadLink(), link)
 
-    status, requests = StalePaths._status, count()
+    status, requests = StaleRetries._status, count()
 
     def interleaved(self, path):
         found = status(self, path)
@@ -265,7 +265,7 @@ def test_a_retry_passes_while_another_thread_finds_the_old_directory(counted, ot
             counted.look(old)
         return found
 
-    monkeypatch.setattr(StalePaths, "_status", interleaved)
+    monkeypatch.setattr(StaleRetries, "_status", interleaved)
     assert counted.ask(k.ReadLink(), link) == b"first"
 
 
@@ -287,7 +287,7 @@ def test_a_retry_passes_after_a_restart_of_the_daemon(cluster, other):
 
 
 def test_mkdir_in_a_working_directory_that_was_replaced_long_ago_is_not_refused(counted, other, monkeypatch):
-    monkeypatch.setattr("dfs.mount.handlers.stale_paths.INVALIDATED_WITHIN_S", 0.0)
+    monkeypatch.setattr("dfs.mount.handlers.stale_retries.INVALIDATED_WITHIN_S", 0.0)
     other.make_directory("/run")
     old = counted.look("run")
     other.rename("/run", "/run.old")

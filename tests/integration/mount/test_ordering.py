@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-import dfs.mount.handlers.open_files
+import dfs.mount.handlers.closing
 from dfs import errors
 from dfs.client import DfsClient
 from dfs.mount.commit.appenders import EXTENTS_MIN
@@ -224,7 +224,7 @@ def test_a_truncation_alone_is_committed_by_the_timer(here: Machine, name: str) 
 def test_a_truncation_is_committed_when_its_handle_is_released(
     here: Machine, other: DfsClient, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dfs.mount.handlers.open_files, "has_descriptor", lambda *_: True)
+    monkeypatch.setattr(dfs.mount.handlers.closing, "has_descriptor", lambda *_: True)
     node = here.put(name, OLD)
     here.open(node, os.O_RDONLY)
     here.close(here.open(node, os.O_RDWR | os.O_TRUNC))

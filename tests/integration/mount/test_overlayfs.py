@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from dfs.mount.handlers.names import RENAME_NOREPLACE, RENAME_WHITEOUT
+from dfs.mount.handlers.namespace import RENAME_NOREPLACE, RENAME_WHITEOUT
 from tests.support.mount.fuse_mounts import MountPair, mounted_pair
 
 pytestmark = pytest.mark.full

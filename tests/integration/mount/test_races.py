@@ -225,7 +225,11 @@ def test_a_failed_commit_at_release_is_retried(cluster: MemoryCluster, monkeypat
     monkeypatch.setattr("dfs.mount.commit.file_commit.COMMIT_AFTER_S", 0.0)
     machine.filesystem.commit_due()
     wait_until(lambda: machine.client.lookup("/left").size == 6, 30, "the file is stored")
-    wait_until(lambda: machine.filesystem.commit_due() or not machine.filesystem._files._retrying, 30, "retries end")
+    wait_until(
+        lambda: machine.filesystem.commit_due() or not machine.filesystem._files.background_commits.retrying,
+        30,
+        "retries end",
+    )
     machine.end()
 
 
@@ -606,7 +610,11 @@ def test_a_failed_commit_of_a_mapping_is_retried_after_close(
         here.ask(k.Release(handle))
     here.filesystem.commit_due()
     wait_until(lambda: here.client.read_file(f"/{name}")[1] == b"mapped", 30, "the file is stored")
-    wait_until(lambda: here.filesystem.commit_due() or not here.filesystem._files._retrying, 30, "retries end")
+    wait_until(
+        lambda: here.filesystem.commit_due() or not here.filesystem._files.background_commits.retrying,
+        30,
+        "retries end",
+    )
 
 
 def test_an_unanswered_copy_does_not_fall_back_to_copying_bytes(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -631,7 +639,7 @@ def test_old_kernels_write_through_the_page_cache(
     there.put("paged-before", b"before")
     node = here.look("paged-before")
     assert open_flags(os.O_WRONLY) & k.OPEN_DIRECT_IO
-    monkeypatch.setattr(here.filesystem._files, "_has_direct_writes", False)
+    monkeypatch.setattr(here.filesystem._opening, "_has_direct_writes", False)
     assert not open_flags(os.O_WRONLY | os.O_APPEND) & k.OPEN_DIRECT_IO
     there.client.write_at("/paged-before", 0, b"others")
     assert not open_flags(os.O_RDONLY) & k.OPEN_KEEP_CACHE, "the writes may have left pages in the cache"

@@ -243,7 +243,7 @@ def test_a_slow_save_into_a_full_quota_keeps_the_old_content(mount, other, monke
     handle = home.open("old0", os.O_WRONLY | os.O_TRUNC)
     monkeypatch.setattr("dfs.mount.commit.file_commit.COMMIT_AFTER_S", 0.0)
     mount.filesystem.commit_due()
-    wait_until(lambda: not mount.filesystem._files._queued, 30, "the background commits have ended")
+    wait_until(lambda: not mount.filesystem._files.background_commits._queued, 30, "the background commits have ended")
     with pytest.raises(errors.QuotaExceeded):
         home.fill(handle, ROOM)
     assert home.stored("old0") == OLD

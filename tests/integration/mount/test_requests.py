@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 from msgspec import structs
 
+import dfs.mount.handlers.closing
 import dfs.mount.handlers.names
-import dfs.mount.handlers.open_files
 from dfs import errors
 from dfs.mount.cache.freshness import Freshness
 from dfs.mount.data.content import Content
@@ -23,7 +23,8 @@ from dfs.mount.feed import ChangeFeed
 from dfs.mount.filesystem import Filesystem
 from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.error_numbers import error_number
-from dfs.mount.handlers.open_files import SHUTDOWN_S, has_descriptor
+from dfs.mount.handlers.closing import has_descriptor
+from dfs.mount.handlers.open_files import SHUTDOWN_S
 from dfs.net.parts import LOCK_END
 from dfs.rules import acl
 from dfs.testing.cluster import wait_until
@@ -314,7 +315,7 @@ def test_closing_the_last_descriptor_commits_a_truncation(here: Machine, monkeyp
         assert not has_descriptor(os.getpid(), "emptied")
     for has_more, left in ((True, b"old"), (False, b"")):
         monkeypatch.setattr(
-            dfs.mount.handlers.open_files, "has_descriptor", lambda _pid, _name, has_more=has_more: has_more
+            dfs.mount.handlers.closing, "has_descriptor", lambda _pid, _name, has_more=has_more: has_more
         )
         handle = here.open(node, os.O_WRONLY | os.O_TRUNC)
         here.ask(k.Flush(handle))

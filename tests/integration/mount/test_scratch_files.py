@@ -5,7 +5,7 @@ import os
 import pytest
 
 from dfs.mount.fuse import protocol as k
-from dfs.mount.handlers.names import RENAME_EXCHANGE
+from dfs.mount.handlers.namespace import RENAME_EXCHANGE
 from tests.support.mount.daemon import Server
 
 pytestmark = pytest.mark.long

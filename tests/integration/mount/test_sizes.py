@@ -11,7 +11,7 @@ import pytest
 from dfs import errors
 from dfs.mount.cache import kernel_size
 from dfs.mount.fuse import protocol as k
-from dfs.mount.handlers import open_files
+from dfs.mount.handlers import opening
 from tests.support.in_process.cluster import MemoryCluster
 from tests.support.mount.machine import HEADER, MANUAL_FEED, Machine
 
@@ -52,7 +52,7 @@ def grown(cluster, here, name):
 
 def test_an_open_is_retried_once_although_the_kernel_was_sent_the_new_size(here, grown, name, monkeypatch):
     """The kernel discards a reply if an invalidation arrives while it waits for that reply."""
-    monkeypatch.setattr(open_files, "RACE_S", 3600)
+    monkeypatch.setattr(opening, "RACE_S", 3600)
     monkeypatch.setattr(kernel_size, "RACE_S", 3600)
     here.filesystem._feed.poll()
     here.ask(k.GetAttributes(0, 0), grown)

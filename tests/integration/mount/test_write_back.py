@@ -472,7 +472,7 @@ def test_a_program_that_ignores_the_report_of_a_rejected_lock_continues_without_
 @both_credentials
 def test_a_conflict_leaves_the_changes_of_other_sessions_alone(here, admin, other, monkeypatch):
     def put_as(session, name, data):
-        for module in "handlers.open_files", "handlers.file_io", "filesystem":
+        for module in "handlers.opening", "handlers.file_io", "filesystem":
             monkeypatch.setattr(f"dfs.mount.{module}.session_of", lambda _: session)
         here.put(name, data)
 
@@ -571,7 +571,7 @@ def test_data_is_not_stored_without_a_rejected_chmod(here, other):
 def test_a_rejection_leaves_the_data_of_other_sessions_alone(here, other, monkeypatch):
     other.put(b"", "/f")
     with monkeypatch.context() as patch:
-        for module in "open_files", "file_io":
+        for module in "opening", "file_io":
             patch.setattr(f"dfs.mount.handlers.{module}.session_of", lambda _: 12345)
         here.write(handle := here.reopen("f"), b"unrelated")
     reject_after(here, other, lambda: None)

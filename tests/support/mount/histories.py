@@ -80,7 +80,7 @@ class Program:
         return any(self.server.filesystem._files.find(handle).refusal for handle in self._writers)
 
     def _open(self, flags):
-        self.server.filesystem._files._require_size = lambda *_: None  # there is no kernel to retry the open
+        self.server.filesystem._opening._require_size = lambda *_: None  # there is no kernel to retry the open
         return int.from_bytes(self.server.ask(k.Open(flags), self._node)[:8], "little")
 
     def _writer(self):

@@ -50,7 +50,7 @@ class Machine:
         )
         self.committer = self.filesystem._files.committer
         if not has_cached_sizes:  # then no open has to be retried to refresh one
-            self.filesystem._files._require_size = lambda *_: None
+            self.filesystem._opening._require_size = lambda *_: None
 
     def ask(self, body: Any, node: int = k.ROOT) -> bytes:
         return b"".join(self.filesystem.handlers[type(body)](HEADER._replace(node=node), body))

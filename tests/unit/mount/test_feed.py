@@ -13,7 +13,7 @@ from dfs.mount import feed
 from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.fuse import protocol
 from dfs.mount.fuse.invalidation import Invalidator
-from dfs.mount.handlers.names import TRACKED_VALID_S
+from dfs.mount.handlers.statuses import TRACKED_VALID_S
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, Kind
 from dfs.testing.cluster import wait_until

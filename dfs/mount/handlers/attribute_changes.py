@@ -1,0 +1,103 @@
+"""Applies a change of attributes to a node, in order with its other changes.
+
+If the node is an open file, its content queues or sends the change. Otherwise the change is sent immediately.
+dfs.mount.handlers.attributes decodes the requests for such changes. Opens and writes cause them too, because they clear
+the set-id bits.
+"""
+
+import errno
+from collections.abc import Mapping
+
+from dfs.mount.cache.nodes import Node, Nodes
+from dfs.mount.commit.file_commit import send_attributes
+from dfs.mount.data.content import Content
+from dfs.mount.data.object_metadata import ObjectMetadata
+from dfs.mount.fuse import protocol as k
+from dfs.mount.fuse.credentials import CAP_FSETID, has_capability, without_privileges
+from dfs.mount.grants import MountGrants
+from dfs.mount.handlers.handler import Notify, os_error
+from dfs.mount.handlers.namespace import PERMISSIONS
+from dfs.mount.handlers.open_files import OpenFiles
+from dfs.mount.handlers.statuses import Statuses
+from dfs.mount.handover.calls import CallJournal
+from dfs.mount.remote.client import MountClient
+from dfs.net.attributes import SET_IDS
+from dfs.net.messages import KeyRights
+from dfs.net.parts import PORTABLE_XATTR, NewAttributes
+
+
+class AttributeChanges:
+    """Thread-safe."""
+
+    def __init__(
+        self,
+        client: MountClient,
+        nodes: Nodes,
+        statuses: Statuses,
+        files: OpenFiles,
+        *,
+        contents: Mapping[Node, Content],
+        grants: MountGrants,
+        metadata: ObjectMetadata,
+        calls: CallJournal,
+        notify: Notify,
+    ) -> None:
+        self._client = client
+        self._nodes = nodes
+        self._statuses = statuses
+        self._files = files
+        self._contents = contents
+        self._grants = grants
+        self._metadata = metadata
+        self._calls = calls
+        self._notify = notify
+
+    def set_attributes(self, node: Node, new: NewAttributes) -> None:
+        """Change the attributes of any node."""
+        content = self._contents.get(node)
+        if content is None:
+            send_attributes(self._client, self._nodes, node, new)
+        elif not self._files.may_change(node) or self._grants.owners.gives_away(new):
+            # Sent with data, a change that the key may not make would fail the commit, or be ignored.
+            content.commit()
+            status = send_attributes(self._client, self._nodes, node, new)
+            content.update(status, is_own=True)
+        else:
+            content.set_attributes(new)
+
+    def set_object_metadata(self, node: Node, value: bytes | None, flags: int = 0) -> None:
+        """Set the portable S3 metadata of a node, or remove it if `value` is None. `flags` are those of setxattr(2)."""
+        # The masters would refuse a value only after the file has been read.
+        if node.is_in_snapshot:
+            raise os_error(errno.EROFS)
+        if value is not None:
+            self._grants.require(node, KeyRights.WRITE)
+        content = self._contents.get(node)
+        is_done = self._metadata.set(node, content, value, flags)
+        if not is_done:
+            self.set_attributes(node, NewAttributes(xattrs=((PORTABLE_XATTR, value),), xattr_flags=flags))
+        if content is not None:
+            self._files.record_metadata(content)
+
+    def drop_privileges(self, caller: k.Header, node: Node, *, unless_capable: bool = False) -> None:
+        """Clear the set-id bits of a file before `caller` changes its data.
+
+        `unless_capable`: the kernel has not checked for CAP_FSETID, which preserves them.
+        """
+        content = self._contents.get(node)
+        if content is None:  # noqa: SIM108 - an expression would hide the request
+            status = self._statuses.fetch(node)
+        else:
+            status = content.dirty_status() or content.status
+        if not status.mode & SET_IDS:
+            return
+        if unless_capable and has_capability(caller, CAP_FSETID):
+            return
+        if content is not None and without_privileges(caller, status) != status.mode:
+            # The other bits of a cached mode would undo another client's chmod.
+            status = self._statuses.fetch_current(node)
+        mode = without_privileges(caller, status)
+        if mode != status.mode:
+            with self._calls.unrecorded():
+                self.set_attributes(node, NewAttributes(mode=mode & PERMISSIONS))
+            self._notify(k.invalidate_inode(node.id, with_pages=False))

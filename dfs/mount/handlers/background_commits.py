@@ -1,0 +1,119 @@
+"""Runs the commits that no request waits for: those of old dirty data, and the retries for closed files.
+
+A file whose commit has failed at its last close stays in the table of open files (dfs.mount.handlers.open_files). Its
+commit is retried until it succeeds, or until the file is deleted. The same threads retry the unsent copies
+(dfs.mount.commit.copies), and close idle appenders.
+"""
+
+from collections.abc import Callable, Iterable, Sized
+from functools import partial
+
+from dfs import errors
+from dfs.mount.commit.services import Services
+from dfs.mount.data.content import Content
+from dfs.mount.grants import MountGrants
+from dfs.mount.handlers.statuses import Statuses
+from dfs.mount.status import GONE
+from dfs.net.messages import KeyRights
+
+
+class BackgroundCommits:
+    """Thread-safe."""
+
+    def __init__(
+        self,
+        services: Services,
+        statuses: Statuses,
+        grants: MountGrants,
+        *,
+        release: Callable[[Content], None],
+        writers: Callable[[Content], Sized],
+    ) -> None:
+        """`release` removes a user from a content. `writers` returns its writable handles."""
+        self._services = services
+        self._statuses = statuses
+        self._grants = grants
+        self._release = release
+        self._writers = writers
+        # The closed files that are still dirty. Each counts as one user of its content, and holds its node.
+        self.retrying: set[Content] = set()
+        self.is_stopped = False  # after the unmount; the queued tasks are then skipped
+        self._queued: set[object] = set()  # the subjects of the tasks that have not ended
+
+    def start_due(self, contents: Iterable[Content], now_s: float) -> None:
+        """Start the tasks that are due, and release the closed files that are no longer dirty."""
+        appenders = self._services.appenders
+        copies = self._services.copies
+        tasks: dict[object, Callable[[], object]] = {appenders: appenders.close_idle}  # by subject
+        for content in contents:
+            if content.is_due(now_s) and not self.awaits_data(content):
+                tasks[content] = partial(self._commit, content)
+        if copies.is_due(now_s):
+            tasks[copies] = copies.retry_quietly
+
+        for content in tuple(self.retrying):
+            if not content.is_dirty:
+                self.retrying.remove(content)
+                self.release_later(content)
+
+        for subject, task in tasks.items():
+            if subject not in self._queued:
+                self._queued.add(subject)
+                self._services.background.submit(self._run, subject, task)
+
+    def _run(self, subject: object, task: Callable[[], object]) -> None:
+        try:
+            if not self.is_stopped:
+                task()
+        finally:  # only now, so that a file whose commit hangs takes one thread
+            self._queued.discard(subject)
+
+    def _commit(self, content: Content) -> None:
+        if not self.drop_if_deleted(content):
+            content.commit_quietly()
+
+    def awaits_data(self, content: Content) -> bool:
+        """Return whether an emptied file must not be committed before its new data, which the cluster may refuse."""
+        if not content.is_only_emptied:
+            return False
+        return self._services.refusals.may_lack_room(content.node) and bool(self._writers(content))
+
+    def release_later(self, content: Content) -> None:
+        """Remove a user from a closed file, and the hold on its node. This may commit, so another thread does it."""
+        self._services.background.submit(self._release_held, content)
+
+    def _release_held(self, content: Content) -> None:
+        self._release(content)
+        self._services.nodes.forget(content.node.id, 1)
+
+    def drop_if_deleted(self, content: Content) -> bool:
+        """Discard the data of a closed file that has lost its last name. Return whether it was discarded."""
+        if content not in self.retrying or content.user_count > 1:
+            return False
+        if not self._is_deleted(content):
+            return False
+        if content.user_count != 1:  # it was opened or released meanwhile
+            return False
+        content.discard(errors.Conflict("the file was deleted before its changes could be committed"))
+        self._services.abandoned.forget(content.node.inode)
+        return True
+
+    def _is_deleted(self, content: Content) -> bool:
+        """Ask the masters whether a user has deleted a file. Return False if they cannot tell."""
+        try:
+            return not self._statuses.fetch(content.node).link_count
+        except GONE:
+            pass
+        except errors.DfsError:
+            return False
+        # A file is also missing if a restore has lost it, or the key has lost its rights. Its data must then be saved.
+        try:
+            content.check_lost()
+            self._grants.refresh()
+        except errors.DfsError:
+            return False
+        return not (content.is_stale or self.is_denied(content))
+
+    def is_denied(self, content: Content) -> bool:
+        """Return whether the key has lost its rights to a file. Without any, the masters report it as deleted."""
+        return not self._grants.has(content.node, KeyRights.APPEND)

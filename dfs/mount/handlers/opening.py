@@ -1,0 +1,311 @@
+"""Handlers that open and create files: OPEN, CREATE, TMPFILE and MKNOD.
+
+An open provides close-to-open consistency. Unless the mount has `nocto`, it asks the masters for the file's current
+status, and compares that with what the kernel has cached. If the kernel's name or size of the file is outdated, the
+open is refused, and the kernel retries it (dfs.mount.handlers.stale_retries). The reply says whether the kernel may
+keep its cached pages, and whether the new handle bypasses them.
+"""
+
+import errno
+import os
+import stat
+import time
+from typing import Final
+
+from msgspec import structs
+
+from dfs import errors
+from dfs.mount.cache.freshness import may_keep_pages
+from dfs.mount.cache.kernel_size import RACE_S
+from dfs.mount.cache.nodes import Node, Nodes
+from dfs.mount.data.content import Content
+from dfs.mount.data.object_metadata import ObjectMetadata
+from dfs.mount.fuse import protocol as k
+from dfs.mount.fuse.credentials import is_kernel_thread, is_owner_or_root
+from dfs.mount.grants import MountGrants
+from dfs.mount.handlers.attribute_changes import AttributeChanges
+from dfs.mount.handlers.handler import Handler, Notify, os_error
+from dfs.mount.handlers.names import Names
+from dfs.mount.handlers.namespace import NamespaceRequests
+from dfs.mount.handlers.open_files import OpenFiles
+from dfs.mount.handlers.statuses import TRACKED_VALID_S, Statuses
+from dfs.mount.remote.client import MountClient
+from dfs.mount.remote.drafts import Draft
+from dfs.mount.remote.fencing import session_of
+from dfs.mount.status import GONE, NO_REVISION, GrowingStatus, Revision, revision_of
+from dfs.net.messages import KeyRights
+from dfs.net.parts import DEVICE_XATTR, FileStatus
+
+DEVICES: Final = (stat.S_IFCHR, stat.S_IFBLK)
+
+
+class OpenRequests:
+    """Thread-safe. Each handler returns the body of its reply, or raises."""
+
+    def __init__(
+        self,
+        client: MountClient,
+        nodes: Nodes,
+        statuses: Statuses,
+        files: OpenFiles,
+        *,
+        names: Names,
+        namespace: NamespaceRequests,
+        changes: AttributeChanges,
+        grants: MountGrants,
+        metadata: ObjectMetadata,
+        notify: Notify,
+        has_direct_writes: bool,
+    ) -> None:
+        """`has_direct_writes`: the kernel invalidates cached pages on a direct write."""
+        self._client = client
+        self._nodes = nodes
+        self._statuses = statuses
+        self._files = files
+        self._names = names
+        self._retries = names.retries
+        self._namespace = namespace
+        self._changes = changes
+        self._grants = grants
+        self._metadata = metadata
+        self._notify = notify
+        self._has_direct_writes = has_direct_writes
+        self.handlers: dict[type[k.Body], Handler] = {
+            k.Create: self._create,
+            k.CreateTemporary: self._create_temporary,
+            k.MakeNode: self._make_node,
+            k.Open: self._open,
+        }
+
+    # --- creating -------------------------------------------------------------------------------------------
+
+    def _create(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
+        name, flags, mode, umask = body
+        parent = self._statuses.with_attributes(header)
+        self._retries.end(header)
+        try:
+            entry, node, status = self._create_entry(header, parent, name, mode, umask)
+        except errors.AlreadyExists:
+            parent.listing = None  # another client has created the file since the lookup
+            if flags & os.O_EXCL:
+                raise
+            return self._open_existing(header, parent, name, flags)
+        return entry, self._open_created(header, node, flags, status)
+
+    def _create_temporary(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
+        flags, mode, umask = body
+        parent = self._statuses.with_attributes(header)
+        new = self._namespace.new_attributes(header, parent, mode, umask)
+        asked_s = time.monotonic()
+        status = self._client.create_unnamed(parent.path, new)
+        entry, node = self._statuses.created_reply(parent, "", status, asked_s)
+        return entry, self._open_created(header, node, flags, status)
+
+    def _make_node(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
+        name, mode, rdev, umask = body
+        parent = self._statuses.with_attributes(header)
+        device = ""
+        if stat.S_IFMT(mode) in DEVICES and rdev:
+            device = f"{os.major(rdev)}:{os.minor(rdev)}"
+        entry, _, _ = self._create_entry(header, parent, name, mode=mode, umask=umask, device=device)
+        return (entry,)
+
+    def _create_entry(
+        self, header: k.Header, parent: Node, name: str, mode: int, umask: int, device: str = ""
+    ) -> tuple[bytes, Node, FileStatus]:
+        """Create a file; return the entry reply, the node and the status."""
+        self._namespace.check_new_name(header, parent, name)
+        if not header.unique & k.RESENT:  # otherwise the previous daemon may have created the file
+            self._files.refusals.check_new_file(parent)
+        new = self._namespace.new_attributes(header, parent, mode, umask)
+        asked_s = time.monotonic()
+        if device:  # only stored: the mount is nodev
+            new = structs.replace(new, xattrs=(*new.xattrs, (DEVICE_XATTR, device.encode())))
+        try:
+            status = self._client.create_entry(parent.entry_path(name), new)
+        except errors.QuotaExceeded as error:
+            self._files.refusals.record_error(error)
+            raise
+        entry, node = self._statuses.created_reply(parent, name, status, asked_s)
+        return entry, node, status
+
+    def _open_created(self, header: k.Header, node: Node, flags: int, status: FileStatus) -> bytes:
+        node.created_s = time.monotonic()
+        node.cached_revision = revision_of(status)
+        return self._new_handle(header, node, flags, created=status, checks_name=False)
+
+    def _open_existing(self, header: k.Header, parent: Node, name: str, flags: int) -> tuple[bytes, ...]:
+        """Open the file that CREATE has found, or let the kernel retry if it has to check permissions first."""
+        status, asked_s = self._names.find(parent, name, is_fresh=True)
+        if status is None or not stat.S_ISREG(status.mode):
+            raise self._retries.refuse(header, parent)
+        owner_uid, _ = self._grants.owners.shown(status)
+        if not is_owner_or_root(header, owner_uid):
+            raise self._retries.refuse(header, parent)
+        if self._client.write_back.has_unreported_rejection(status.inode):  # OPEN reports it
+            raise self._retries.refuse(header, parent)
+        entry = self._statuses.entry_reply(parent, name, status, asked_s)
+        node = self._nodes[k.node_of(entry)]
+        try:
+            return entry, self._new_handle(header, node, flags, checks_name=False)
+        except BaseException:
+            self._nodes.forget(node.id, 1)  # the kernel does not get the entry
+            raise
+
+    # --- opening --------------------------------------------------------------------------------------------
+
+    def _open(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
+        flags, open_flags = body
+        node = self._nodes[header.node]
+        try:
+            return (self._new_handle(header, node, flags, open_flags=open_flags),)
+        except GONE:  # the kernel looks the name up again, and creates the file for O_CREAT
+            raise self._retries.refuse(header, node) from None
+
+    def _new_handle(
+        self,
+        header: k.Header,
+        node: Node,
+        flags: int,
+        *,
+        created: FileStatus | None = None,
+        open_flags: int = 0,
+        checks_name: bool = True,
+    ) -> bytes:
+        """Open a file with the `flags` of open(2), and return the reply.
+
+        `created` is the status of a file that this request has created. `checks_name`: the kernel has found the file
+        in its cache, so its name and size must be verified.
+        """
+        is_read_only = flags & os.O_ACCMODE == os.O_RDONLY
+        is_write_only = flags & os.O_ACCMODE == os.O_WRONLY
+        if node.is_in_snapshot and not is_read_only:
+            raise os_error(errno.EROFS)  # otherwise only close would fail
+        if not is_read_only and created is None:
+            self._grants.require(node, KeyRights.APPEND)
+        is_created_empty = created is not None and flags & os.O_TRUNC
+        if is_created_empty:
+            flags &= ~os.O_TRUNC
+        is_truncating = bool(flags & os.O_TRUNC)
+
+        # Acquire the content. A status that is already known saves a request.
+        asked_s = time.monotonic()
+        known = created
+        layout = None
+        if is_truncating and not is_read_only:  # with O_RDONLY no data follows, so the truncation is not delayed
+            layout = self._files.layout(node)
+            known = None if layout is None else layout.status
+        elif checks_name and is_read_only and not is_truncating:
+            known = self._cached_status(header, node)
+            checks_name = known is None
+        is_read = not is_write_only and layout is None
+        content, status, revision = self._files.acquire(node, known, asked_s, is_read=is_read)
+
+        draft = Draft(is_creator=is_truncating or not status.size)
+        try:
+            if checks_name:
+                if not (is_write_only or is_truncating):
+                    self._require_size(header, node, revision, asked_s)
+                self._names.require_named(header, node, status)
+            self._record_open(header, content, flags, revision, is_created=created is not None)
+            if open_flags & k.OPEN_KILL_SUIDGID:
+                self._changes.drop_privileges(header, node)
+            if is_truncating:
+                self._files.require_permitted(content, offset=0)
+                secret = draft.for_truncation(asked_s)
+                is_resent = bool(header.unique & k.RESENT)
+                content.truncate(0, layout, draft=secret, is_immediate=is_read_only, is_resent=is_resent)
+                node.kernel_size.emptied()
+            elif is_created_empty:
+                content.record_empty()
+        except BaseException:
+            self._files.release(content)
+            raise
+
+        reply_flags = self._choose_caching(content, flags, status, revision)
+        node.pages_s = asked_s
+        if reply_flags & k.OPEN_DIRECT_IO:
+            flags |= os.O_DIRECT
+        unconfirmed = NO_REVISION if reply_flags & k.OPEN_KEEP_CACHE else revision
+        handle = self._files.add_handle(header, content, flags, draft, unconfirmed)
+        return k.opened(handle, reply_flags)
+
+    def _cached_status(self, header: k.Header, node: Node) -> FileStatus | None:
+        """With `nocto`, return a file's cached status if the page cache has that revision, or a prefetched one."""
+        prefetcher = self._files.prefetcher
+        if prefetcher is None or self._retries.is_retry(header):
+            return None
+        if (cached := self._nodes.cached(node)) is not None:
+            status, asked_s = cached
+            is_recent = time.monotonic() - asked_s <= TRACKED_VALID_S
+            # An empty file may have become a log. The change feed reports neither that nor the growth of a log.
+            may_be_log = not status.size or isinstance(status, GrowingStatus)
+            if is_recent and not may_be_log and revision_of(status) == node.cached_revision:
+                return status
+        return prefetcher.status(node)
+
+    def _require_size(self, header: k.Header, node: Node, revision: Revision, asked_s: float) -> None:
+        """Make the kernel look a file up again and retry the open, if the size that it has cached may be too small."""
+        was_cached = node.may_be_cached()
+        if node.parent is None:  # it was reached by a file handle, and has no name to look up
+            return
+        _, size = revision
+        is_admitted = node.kernel_size.admit(
+            size,
+            asked_s,
+            is_disturbed=not self._nodes.freshness.is_undisturbed(asked_s - RACE_S, node),
+            is_retry=self._retries.is_retry(header),
+            has_thread_id=header.pid != 0,
+        )
+        if is_admitted:
+            return
+        if was_cached:
+            self._notify(k.invalidate_inode(node.id, with_pages=False))
+        if not is_kernel_thread(header):  # the NFS server does not retry
+            raise self._retries.refuse(header, node)
+
+    def _record_open(
+        self, header: k.Header, content: Content, flags: int, revision: Revision, *, is_created: bool
+    ) -> None:
+        """Record in a content and its node how the file is being opened. Raise if it may not be rewritten."""
+        node = content.node
+        is_writable = flags & os.O_ACCMODE != os.O_RDONLY
+        if is_writable:
+            if flags & os.O_TRUNC:
+                content.admit_rewrite()
+            content.is_writable = True
+            self._metadata.opened(content, content.status)
+        if is_writable or flags & os.O_TRUNC:
+            content.add_writer(session_of(header.pid))
+        if flags & os.O_APPEND:
+            content.is_appended = True
+        if node.kernel_revision == NO_REVISION or revision not in (NO_REVISION, node.kernel_revision):
+            self._files.stop_caching(node)  # the kernel must fetch the size before it reads
+        content.may_have_capability = not is_created
+        content.is_created = is_created and is_writable
+
+    def _choose_caching(self, content: Content, flags: int, status: FileStatus, revision: Revision) -> int:
+        """Decide whether a new handle bypasses the page cache, and whether the kernel keeps the file's pages.
+
+        Record that in the node, and return the flags for the reply.
+        """
+        node = content.node
+        is_write_only = flags & os.O_ACCMODE == os.O_WRONLY
+        # Through the page cache, the reader of a log would get zeros if the size grows while the last page is being
+        # read, and an appender would wait for that page.
+        is_log_reader = flags & os.O_ACCMODE == os.O_RDONLY and content.is_growing
+        is_direct = self._has_direct_writes and (is_write_only or flags & os.O_APPEND or is_log_reader)
+
+        keeps_pages = may_keep_pages(node.cached_revision, revision_of(status), is_dirty=revision == NO_REVISION)
+        if is_write_only:
+            if not is_direct:
+                node.has_pages = True
+        elif not node.has_pages and self._files.begin_pages(content, revision):
+            keeps_pages = True
+
+        reply_flags = k.OPEN_DIRECT_IO if is_direct else 0
+        if keeps_pages:
+            reply_flags |= k.OPEN_KEEP_CACHE
+        else:
+            node.cached_revision = NO_REVISION  # until the kernel has processed the reply and dropped its pages
+        return reply_flags
