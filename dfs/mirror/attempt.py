@@ -1,25 +1,30 @@
-"""One attempt to pull one snapshot: begin, apply the plan, check the result, and finish."""
+"""One attempt to pull one snapshot: begin, apply the plan, check the result, and finish.
 
-from collections.abc import Callable, Container, Iterable, Iterator
+While a pull is unfinished, the target's snapshot `PULL_PROGRESS` has the state after its last commit, so the attempt
+reads the target through that snapshot. If the attempt fails, the next one continues from there (dfs.mirror.puller).
+"""
+
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
 from dfs import paths
 from dfs.client.api.snapshots import name_for_now
 from dfs.errors import Conflict, LimitExceeded
-from dfs.mirror import plan
 from dfs.mirror.drafts import Drafts
 from dfs.mirror.history import Base, History, original_id
 from dfs.mirror.items import Divider
 from dfs.mirror.omissions import LOST_DATA, Omissions, summary
+from dfs.mirror.plan import Planner, find_renames, move_directories
 from dfs.mirror.reader import SourceReader
 from dfs.mirror.reuse import Matcher
 from dfs.mirror.site import Site
+from dfs.mirror.steps import Step, mark_damaged, put_directory, remove_tree
 from dfs.mirror.transfer import SLICES_PER_BATCH, Transfer
 from dfs.mirror.verification import known_damage
 from dfs.mirror.versions import VersionSharing
 from dfs.net import messages as m
-from dfs.net.parts import FileStatus, Kind
+from dfs.net.parts import CallId, FileStatus, Kind
 from dfs.rules.formatting import shell_quote
 
 SAVED_MAX = 100  # of each kind of snapshot that never expires, because a cluster's snapshots are limited
@@ -32,124 +37,122 @@ class OutdatedError(Exception):
 
 @dataclass(kw_only=True)
 class Attempt:
-    """`history` is that of the target."""
+    """Makes the target equal to the source's snapshot `wanted`. A *repair* also replaces the `damaged` files."""
 
     source: Site
     target: Site
     reader: SourceReader
-    history: History
+    history: History  # of the target, before the attempt
     wanted: m.IdentifiedSnapshot
     base: Base | None
     damaged: Container[str] | None  # the paths to replace, if this is a repair
     position: m.Position | None  # of the source, when it had `wanted`
     omissions: Omissions
-    on_saved: Callable[[str], None]
+    on_saved: Callable[[str], None]  # receives the name of a new snapshot with local changes
+
+    # The caller reads these after `run`, even if that has failed.
     change_count: int = 0
     has_damage: bool = False  # the target's masters know of damage, so the new snapshot is suspect
     has_marked: bool = False  # the damaged files have new content IDs, so any pull replaces them
 
+    @property
+    def is_repair(self) -> bool:
+        return self.damaged is not None
+
     def run(self, origin: m.Origin) -> str:
         """Return the name of the new snapshot, or of the last one if that is partial or suspect in the same way."""
         _, root = self.source.differ("", self.wanted.status.name).roots()
-        transfer, omitted = self._transfer(self._begin(origin)), self.omissions.errors
-        transfer.apply([plan.put_directory("", root), *transfer.divider.drafts.stale])
+        serial = self._begin(origin)
+        transfer = self._new_transfer(serial)
+        transfer.apply([put_directory("", root), *transfer.divider.drafts.stale])
         if self.damaged is not None:
-            transfer.apply(plan.distrust(self.target.differ("", m.PULL_PROGRESS), self.damaged))
-            if omitted:  # a finished repair would make later pulls trust those files
-                raise summary(omitted, "repair", "the next pull verifies the mirror again")
-            self.has_marked = True
-        if self.base is None or not self._apply_changes(transfer, self.base):
-            self._apply_plan(transfer, self._planner(transfer, "", ""))
-        if (removals := [*self._clear_staging(transfer.divider.drafts)]) or omitted:
-            transfer.apply([*removals, plan.put_directory("", root)])
-        if not self.has_snapshots():
-            raise Conflict("a snapshot was removed during the pull")
-        if not omitted and _totals(self.target.core.entry(self.target.path(m.PULL_PROGRESS))) != _totals(root):
-            raise Conflict(f"the copy of {paths.shown(root.path)} has other totals than its original; report this bug")
+            self._mark_damaged(transfer, self.damaged)
+        self._copy_tree(transfer)
+        removals = list(self._staging_removals(transfer.divider.drafts))
+        if removals or self.omissions.errors:
+            transfer.apply([*removals, put_directory("", root)])
+        self._check_result(root)
         self.omissions.inherit(self.wanted.notes)
-        may_be_equal = self.damaged is None and (bool(omitted) or self.history.is_suspect)
-        if may_be_equal and (same := self._equal_copy(origin.source)):
-            self.target.store_settings(same.origin, origin.retention, origin.max_age_s)
+
+        if (last := self._equal_copy(origin.source)) is not None:
+            self.target.store_settings(last.origin, origin.retention, origin.max_age_s)
             self.target.client.snapshots.remove(self.target.directory, m.PULL_PROGRESS)
-            return same.status.name
+            return last.status.name
         return self._finish(transfer.serial)
-
-    def _finish(self, serial: int) -> str:
-        target, is_repair = self.target, self.damaged is not None
-        if not (is_repair or self.history.is_suspect):
-            self.has_damage = any(known_damage(target, target.path(m.PULL_PROGRESS), self.omissions))
-        name = target.history().free_name(self.wanted.status.name)
-        notes = self.omissions.count, self.omissions.recorded(), is_repair, self.has_damage
-        target.core.change(lambda call: m.FinishPull(call, target.directory, serial, name, *notes), m.SnapshotReply)
-        return name
-
-    def _clear_staging(self, drafts: Drafts) -> Iterator[plan.Step]:
-        """The draft of a damaged file stays, so that the next pull need not send those bytes again."""
-        differ = self.target.differ("", m.PULL_PROGRESS)
-        if kept := drafts.of({path for path, it in self.omissions.errors.items() if isinstance(it, LOST_DATA)}):
-            for entry in drafts.entries():
-                if entry.status.path not in kept:
-                    yield from plan.remove(differ, f"{drafts.directory}/{entry.status.path}", entry.status)
-        elif (staging := self.target.status(m.PULL_PROGRESS, drafts.directory)) is not None:
-            yield from plan.remove(differ, drafts.directory, staging)
-
-    def _equal_copy(self, source: str) -> m.IdentifiedSnapshot | None:
-        """Return the last pulled snapshot if this attempt has added nothing to it."""
-        for last in self.history.pulled()[-1:]:
-            origin, is_repeated = last.origin, original_id(last) == self.wanted.snapshot_id
-            is_alike = origin is not None and origin.source == source and not origin.is_promoted
-            # A damaged directory is no copy of an intact snapshot.
-            is_alike &= last.notes.is_suspect == self.history.is_suspect
-            if is_repeated and is_alike and last.notes.missing_count == self.omissions.count:
-                names = last.status.name, m.PULL_PROGRESS
-                has_repairs = self.history.is_suspect and self.target.has_rewritten(*names)
-                return None if has_repairs or self.target.differs(*names) else last
-        return None
 
     def has_snapshots(self) -> bool:
         """Return whether the snapshots that this attempt reads still exist."""
-        theirs, base = self.source.history(), self.base
-        has_base = base is None or (theirs.has(base.source) and self.target.history().has(base.target))
-        return has_base and theirs.has(self.wanted)
+        source_history = self.source.history()
+        if self.base is not None:
+            has_base = source_history.has(self.base.source) and self.target.history().has(self.base.target)
+            if not has_base:
+                return False
+        return source_history.has(self.wanted)
+
+    # --- beginning
 
     def _begin(self, origin: m.Origin) -> int:
         """Return the serial of the pull. If others have changed the mirror, first save it in a snapshot."""
-        target, latest, known = self.target, self.history.latest, self.history.origin
-        directory, serial = target.directory, 0 if known is None else known.serial
-
-        def begin(expected: str) -> int:
-            fields = directory, serial, expected, origin, self.position
-            return target.core.change(lambda call: m.BeginPull(call, *fields, with_versions=True), m.PullReply).serial
-
-        unchanged = [
-            "" if latest is None else latest.status.name,
-            *([self.base.target.status.name] if self.base else []),
-        ]
-        for name in dict.fromkeys(unchanged):
+        unchanged_names = self._unchanged_states()
+        for name in dict.fromkeys(unchanged_names):
             try:
-                return begin(name)
+                return self._begin_from(name, origin)
             except Conflict as error:
                 if m.MODIFIED_LOCALLY not in error.details:
                     raise
+        return self._save_and_begin(unchanged_names, origin)
+
+    def _unchanged_states(self) -> list[str]:
+        """Return the snapshots that a mirror without local changes can equal, the latest first; "" means empty."""
+        latest = self.history.latest
+        names = ["" if latest is None else latest.status.name]
+        if self.base is not None:
+            names.append(self.base.target.status.name)
+        return names
+
+    def _begin_from(self, expected: str, origin: m.Origin) -> int:
+        """Begin the pull, and return its serial. Raise `Conflict` unless the mirror equals the snapshot `expected`."""
+        stored = self.history.origin
+
+        def request(call: CallId) -> m.BeginPull:
+            return m.BeginPull(
+                call=call,
+                path=self.target.directory,
+                serial=0 if stored is None else stored.serial,
+                expected=expected,
+                origin=origin,
+                position=self.position,
+                with_versions=True,
+            )
+
+        return self.target.core.change(request, m.PullReply).serial
+
+    def _save_and_begin(self, unchanged_names: Sequence[str], origin: m.Origin) -> int:
+        """Take a snapshot of the mirror, and begin from it. Keep it only if it has changes that the pull reverts."""
+        target = self.target
+        snapshots = target.client.snapshots
         if self.history.count(m.LOCAL_CHANGES) >= SAVED_MAX:
             raise LimitExceeded(
-                f"the mirror {paths.shown(directory)} has local changes, and {SAVED_MAX} snapshots with earlier ones; "
-                f"stop writing to it, and remove some: dfs snapshot ls {shell_quote(directory)}"
+                f"the mirror {paths.shown(target.directory)} has local changes, and {SAVED_MAX} snapshots with earlier "
+                f"ones; stop writing to it, and remove some: dfs snapshot ls {shell_quote(target.directory)}"
             )
-        saved = target.client.snapshots.create(directory, self.history.free_name(name_for_now(m.LOCAL_CHANGES))).name
-        if self.damaged is not None and target.has_rewritten(unchanged[0], saved):
-            target.client.snapshots.remove(directory, saved)
+        free_name = self.history.free_name(name_for_now(m.LOCAL_CHANGES))
+        saved = snapshots.create(target.directory, free_name).name
+        if self.is_repair and target.has_rewritten(unchanged_names[0], saved):
+            snapshots.remove(target.directory, saved)
             raise OutdatedError  # a restore may have brought back damage
-        if all(not name or target.differs(name, saved) for name in unchanged):
+        has_local_changes = all(not name or target.differs(name, saved) for name in unchanged_names)
+        if has_local_changes:
             self.on_saved(saved)
-            return begin(saved)
+            return self._begin_from(saved, origin)
         try:
-            return begin(saved)
+            return self._begin_from(saved, origin)
         finally:
-            target.client.snapshots.remove(directory, saved)
+            snapshots.remove(target.directory, saved)
 
-    def _transfer(self, serial: int) -> Transfer:
-        name, cluster = self.wanted.status.name, self.target.client.cluster_status()
+    def _new_transfer(self, serial: int) -> Transfer:
+        name = self.wanted.status.name
+        cluster = self.target.client.cluster_status()
         divider = Divider(
             source=self.source,
             snapshot_path=self.source.path(name),
@@ -158,6 +161,7 @@ class Attempt:
             matcher=Matcher(self.source, self.target, self.reader),
             batch_size=min(cluster.chunk_size, SLICES_PER_BATCH * self.reader.slice_size),
         )
+        last = self.history.last_pulled
         return Transfer(
             target=self.target,
             reader=self.reader,
@@ -165,38 +169,140 @@ class Attempt:
             omissions=self.omissions,
             replication=self.target.core.replication or cluster.replication,
             serial=serial,
-            checks_quotas=any(it.notes.missing_count for it in self.history.pulled()[-1:]),
+            checks_quotas=last is not None and last.notes.missing_count > 0,
         )
 
-    def _apply_changes(self, transfer: Transfer, base: Base) -> bool:
-        """Apply the changes since a base. Return False if a full comparison must follow."""
-        planner = self._planner(transfer, base.source.status.name, base.target.status.name)
-        planner.base_us = (base.source.status.created_ms + CTIME_AHEAD_MS) * 1000
-        planner.lacking, planner.renames = base.lacking, plan.find_renames(planner.source, base.lacking)
-        moves = plan.move_directories(planner.renames, planner.base_name, planner.staging, transfer.serial)
-        transfer.apply(moves, are_optional=True)
-        self.change_count += sum(old.entry.status.kind is Kind.DIRECTORY for old in planner.renames.values())
-        self._apply_plan(transfer, planner)
-        return not planner.may_lack_links
+    # --- copying
 
-    def _apply_plan(self, transfer: Transfer, planner: plan.Planner) -> None:
-        roots = [f"{it.path}/".removeprefix(self.target.directory).lstrip("/") for it in self.target.versioned_below()]
-        for steps in VersionSharing(planner, self.omissions, roots).rounds():
-            transfer.apply(self._counted(steps))
+    def _mark_damaged(self, transfer: Transfer, damaged: Container[str]) -> None:
+        transfer.apply(mark_damaged(self.target.differ("", m.PULL_PROGRESS), damaged))
+        if self.omissions.errors:  # a finished repair would make later pulls trust those files
+            raise summary(self.omissions.errors, verb="repair", outcome="the next pull verifies the mirror again")
+        self.has_marked = True
 
-    def _planner(self, transfer: Transfer, source_base: str, target_base: str) -> plan.Planner:
-        return plan.Planner(
-            source=self.source.differ(source_base, self.wanted.status.name),
-            target=self.target.differ(target_base, m.PULL_PROGRESS),
-            staging=transfer.divider.drafts.directory,
-            base_name=target_base,
+    def _copy_tree(self, transfer: Transfer) -> None:
+        """Apply the changes since the base. If there is none, or that does not suffice, compare the whole tree."""
+        staging = transfer.divider.drafts.directory
+        if self.base is not None:
+            incremental = self._incremental_planner(self.base, staging)
+            self._move_directories(transfer, incremental)
+            self._apply_plan(transfer, incremental)
+            if not incremental.needs_full_comparison:
+                return
+        full = Planner(
+            source=self.source.differ("", self.wanted.status.name),
+            target=self.target.differ("", m.PULL_PROGRESS),
+            staging=staging,
             damaged=self.damaged or (),
         )
+        self._apply_plan(transfer, full)
 
-    def _counted(self, steps: Iterable[plan.Step]) -> Iterator[plan.Step]:
+    def _incremental_planner(self, base: Base, staging: str) -> Planner:
+        source_differ = self.source.differ(base.source.status.name, self.wanted.status.name)
+        return Planner(
+            source=source_differ,
+            target=self.target.differ(base.target.status.name, m.PULL_PROGRESS),
+            staging=staging,
+            base_name=base.target.status.name,
+            base_us=(base.source.status.created_ms + CTIME_AHEAD_MS) * 1000,
+            renames=find_renames(source_differ, base.lacking),
+            damaged=self.damaged or (),
+            lacking=base.lacking,
+        )
+
+    def _move_directories(self, transfer: Transfer, planner: Planner) -> None:
+        moves = move_directories(planner.renames, planner.base_name, planner.staging, transfer.serial)
+        transfer.apply(moves, are_optional=True)
+        self.change_count += sum(old.entry.status.kind is Kind.DIRECTORY for old in planner.renames.values())
+
+    def _apply_plan(self, transfer: Transfer, planner: Planner) -> None:
+        versioned_prefixes = [
+            f"{versioned.path}/".removeprefix(self.target.directory).lstrip("/")
+            for versioned in self.target.versioned_below()
+        ]
+        for steps in VersionSharing(planner, self.omissions, versioned_prefixes).rounds():
+            transfer.apply(self._counted(steps))
+
+    def _counted(self, steps: Iterable[Step]) -> Iterator[Step]:
         for step in steps:
             self.change_count += 1
             yield step
+
+    def _staging_removals(self, drafts: Drafts) -> Iterator[Step]:
+        """Yield the steps that remove the staging directory.
+
+        The draft of a file that is damaged at the source stays, so that the next pull need not send those bytes again.
+        """
+        differ = self.target.differ("", m.PULL_PROGRESS)
+        unreadable = {path for path, error in self.omissions.errors.items() if isinstance(error, LOST_DATA)}
+        if kept_names := drafts.names_for(unreadable):
+            for entry in drafts.entries():
+                name = entry.status.path
+                if name not in kept_names:
+                    yield from remove_tree(differ, f"{drafts.directory}/{name}", entry.status)
+            return
+        staging = self.target.status(m.PULL_PROGRESS, drafts.directory)
+        if staging is not None:
+            yield from remove_tree(differ, drafts.directory, staging)
+
+    # --- finishing
+
+    def _check_result(self, source_root: FileStatus) -> None:
+        if not self.has_snapshots():
+            raise Conflict("a snapshot was removed during the pull")
+        if self.omissions.errors:
+            return
+        target_root = self.target.core.entry(self.target.path(m.PULL_PROGRESS))
+        if _totals(target_root) != _totals(source_root):
+            raise Conflict(
+                f"the copy of {paths.shown(source_root.path)} has other totals than its original; report this bug"
+            )
+
+    def _equal_copy(self, source_name: str) -> m.IdentifiedSnapshot | None:
+        """Return the last pulled snapshot if it is partial or suspect, and this attempt has added nothing to it."""
+        is_imperfect = bool(self.omissions.errors) or self.history.is_suspect
+        if self.is_repair or not is_imperfect:
+            return None
+        last = self.history.last_pulled
+        if last is None or not self._repeats(last, source_name):
+            return None
+        if self.history.is_suspect and self.target.has_rewritten(last.status.name, m.PULL_PROGRESS):
+            return None  # some files were repaired
+        if self.target.differs(last.status.name, m.PULL_PROGRESS):
+            return None
+        return last
+
+    def _repeats(self, last: m.IdentifiedSnapshot, source_name: str) -> bool:
+        """Return whether the pull of `last` had the same original as this attempt, and recorded the same defects."""
+        if last.origin is None or last.origin.source != source_name or last.origin.is_promoted:
+            return False
+        return (
+            original_id(last) == self.wanted.snapshot_id
+            and last.notes.missing_count == self.omissions.count
+            and last.notes.is_suspect == self.history.is_suspect  # a damaged directory is no copy of an intact snapshot
+        )
+
+    def _finish(self, serial: int) -> str:
+        """Give the pulled snapshot its name, and return that."""
+        target = self.target
+        if not self.is_repair and not self.history.is_suspect:
+            self.has_damage = any(known_damage(target, target.path(m.PULL_PROGRESS), self.omissions))
+        name = target.history().free_name(self.wanted.status.name)
+
+        def request(call: CallId) -> m.FinishPull:
+            return m.FinishPull(
+                call=call,
+                path=target.directory,
+                serial=serial,
+                name=name,
+                missing_count=self.omissions.count,
+                missing=self.omissions.recorded(),
+                is_repair=self.is_repair,
+                is_suspect=self.has_damage,
+            )
+
+        target.core.change(request, m.SnapshotReply)
+        return name
 
 
 def _totals(status: FileStatus) -> tuple[int, int, int]:

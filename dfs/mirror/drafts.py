@@ -1,83 +1,132 @@
-"""Drafts: files that take several batches grow in the staging directory, where a later pull can continue them."""
+"""Keep track of *drafts*: the beginnings of files that take several batches.
+
+A draft grows in the *staging directory*, which the pull creates at the top of the mirror. It is named after the content
+ID of its original, and an extended attribute records the original's revision and path. After an interruption, the next
+pull continues a draft if the original is unchanged. Otherwise it reuses those bytes of the draft that are still equal.
+"""
 
 import stat
 from collections import defaultdict
 from collections.abc import Container, Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
-from dfs.mirror.plan import Edit, Write
 from dfs.mirror.reuse import Basis
 from dfs.mirror.site import Site
+from dfs.mirror.steps import Edit, Write, removal
 from dfs.net import messages as m
 from dfs.net.parts import Kind, NewAttributes
 
 STAGING_PREFIX: Final = ".dfs-pull-"
-ORIGINAL_XATTR: Final = "system.dfs.draft"  # VERSION/PATH of the source's file
+ORIGINAL_XATTR: Final = "system.dfs.draft"  # REVISION/PATH of the source's file
+
+
+class Draft(NamedTuple):
+    """Where a file grows, and what earlier pulls have left for it."""
+
+    path: str
+    size: int  # of the part that has arrived
+    earlier: list[Basis]  # the drafts of other revisions of the file, newest first
+
+
+class _StoredDraft(NamedTuple):
+    """A file in the staging directory, with the revision and the path of its original; 0 and "" if it names none."""
+
+    entry: m.DiffEntry
+    revision: int
+    original_path: str
 
 
 class Drafts:
-    """The staging directory of a pull of the source's `snapshot`. `stale` removes the drafts that it cannot use."""
+    """The staging directory of a pull of the source's `snapshot`. The constructor asks both clusters."""
 
     def __init__(self, source: Site, snapshot: str, target: Site) -> None:
         self._target = target
-        self.directory = f"{STAGING_PREFIX}{target.core.entry(target.path(m.PULL_PROGRESS)).inode}"
-        while source.status(snapshot, self.directory) is not None:
-            self.directory += "_"
-        self.stale: list[Edit] = []
-        self._sizes: dict[str, int] = {}  # of the drafts to continue, by name, which is the content ID
-        self._earlier: defaultdict[str, list[Basis]] = defaultdict(list)  # drafts of other revisions, by path
-        longest: dict[str, int] = {}  # by path
-        for version, path, draft in sorted(self._drafts(), key=lambda it: it[0], reverse=True):
-            name, size = draft.status.path, draft.status.size
-            original = source.status(snapshot, path) if path and name == str(draft.content_id) else None
-            if original is not None and original.version == version and size < original.size:
+        self.directory = _staging_name(source, snapshot, target)
+        self.stale: list[Edit] = []  # the steps that remove the drafts that this pull cannot use
+        self._sizes: dict[str, int] = {}  # of the drafts to continue, by name
+        self._earlier: defaultdict[str, list[Basis]] = defaultdict(list)  # drafts of other revisions, by original path
+        self._classify(source, snapshot)
+
+    def _classify(self, source: Site, snapshot: str) -> None:
+        """Decide for each stored draft whether it is continued, compared or removed."""
+        longest: defaultdict[str, int] = defaultdict(int)  # the size of the longest useful draft, by original path
+        newest_first = sorted(self._stored(), key=lambda draft: draft.revision, reverse=True)
+        for entry, revision, original_path in newest_first:
+            name = entry.status.path
+            size = entry.status.size
+            is_valid = bool(original_path) and name == str(entry.content_id)
+            original = source.status(snapshot, original_path) if is_valid else None
+            if original is not None and original.version == revision and size < original.size:
                 self._sizes[name] = size
-            elif original is not None and size > longest.get(path, 0):
-                donor = m.Donor(f"{m.PULL_PROGRESS}/{self.directory}/{name}", draft.content_id)
-                self._earlier[path].append(Basis(donor, size))
+            elif original is not None and size > longest[original_path]:  # it reaches further than the newer drafts
+                donor = m.Donor(f"{m.PULL_PROGRESS}/{self.directory}/{name}", entry.content_id)
+                self._earlier[original_path].append(Basis(donor, size))
             else:
                 self.stale.append(removal(f"{self.directory}/{name}"))
                 continue
-            longest[path] = max(size, longest.get(path, 0))
+            longest[original_path] = max(size, longest[original_path])
 
     def entries(self) -> Iterator[m.DiffEntry]:
+        """Yield the present entries of the staging directory."""
         status = self._target.status(m.PULL_PROGRESS, self.directory)
-        if status is not None and status.kind is Kind.DIRECTORY:
-            yield from (it.new for it in self._target.differ("", m.PULL_PROGRESS)([(None, self.directory)]) if it.new)
+        if status is None or status.kind is not Kind.DIRECTORY:
+            return
+        differ = self._target.differ("", m.PULL_PROGRESS)
+        for difference in differ([(None, self.directory)]):
+            if difference.new is not None:
+                yield difference.new
 
-    def _drafts(self) -> Iterator[tuple[int, str, m.DiffEntry]]:
-        return ((*_original(it), it) for it in self.entries() if it.status.kind is not Kind.DIRECTORY)
+    def _stored(self) -> Iterator[_StoredDraft]:
+        return (_parse(entry) for entry in self.entries() if entry.status.kind is not Kind.DIRECTORY)
 
-    def of(self, paths: Container[str]) -> set[str]:
+    def names_for(self, original_paths: Container[str]) -> set[str]:
         """Return the names of the present drafts of some files."""
-        return {draft.status.path for _, path, draft in self._drafts() if path in paths}
+        return {draft.entry.status.path for draft in self._stored() if draft.original_path in original_paths}
 
-    def take(self, write: Write) -> tuple[str, int, list[Basis]]:
-        """Return the path for the draft of a file, its present size, and those of earlier versions, newest first.
-
-        Only one file can continue a draft.
-        """
-        name = str(write.entry.content_id)
-        for versions in self._earlier.values():  # the file may have been renamed, and another have its name
-            for version in [it for it in versions if it.donor.content_id == write.entry.content_id]:
-                versions.remove(version)
-                self._sizes[name] = version.size
-        return f"{self.directory}/{name}", self._sizes.pop(name, 0), self._earlier.pop(write.path, [])
+    def take(self, write: Write) -> Draft:
+        """Return the draft for a file. Only one file can continue a draft, so a second call finds it empty."""
+        content_id = write.entry.content_id
+        name = str(content_id)
+        # The file may have been renamed, so that its draft passed for an earlier revision of the file at its old path.
+        for bases in self._earlier.values():
+            own_drafts = [basis for basis in bases if basis.donor.content_id == content_id]
+            for basis in own_drafts:
+                bases.remove(basis)
+                self._sizes[name] = basis.size
+        size = self._sizes.pop(name, 0)
+        earlier = self._earlier.pop(write.path, [])
+        return Draft(f"{self.directory}/{name}", size, earlier)
 
     def creation(self) -> Edit:
-        """The directory has a fixed time, so that a pull that achieves nothing changes nothing."""
+        """Return the step that creates the staging directory.
+
+        The directory has a fixed time, so that a pull that achieves nothing changes nothing.
+        """
         return Edit(m.PulledChange(m.PullAction.DIRECTORY, self.directory, attributes=NewAttributes(mtime_us=1)))
 
 
-def removal(path: str) -> Edit:
-    return Edit(m.PulledChange(m.PullAction.REMOVE, path))
+def draft_removal(earlier: Basis) -> Edit:
+    """Return the step that removes one of `Draft.earlier`."""
+    return removal(earlier.donor.path.removeprefix(f"{m.PULL_PROGRESS}/"))
 
 
 def draft_attributes(write: Write) -> NewAttributes:
     original = f"{write.entry.status.version}/{write.path}"
-    return NewAttributes(stat.S_IFREG | 0o600, xattrs=((ORIGINAL_XATTR, original.encode()),))
+    return NewAttributes(mode=stat.S_IFREG | 0o600, xattrs=((ORIGINAL_XATTR, original.encode()),))
 
 
-def _original(draft: m.DiffEntry) -> tuple[int, str]:
-    version, _, path = dict(draft.status.xattrs).get(ORIGINAL_XATTR, b"").decode(errors="replace").partition("/")
-    return (int(version), path) if version.isdecimal() else (0, "")
+def _parse(entry: m.DiffEntry) -> _StoredDraft:
+    original = dict(entry.status.xattrs).get(ORIGINAL_XATTR, b"").decode(errors="replace")
+    revision, _, path = original.partition("/")
+    if not revision.isdecimal():
+        return _StoredDraft(entry, revision=0, original_path="")
+    return _StoredDraft(entry, int(revision), path)
+
+
+def _staging_name(source: Site, snapshot: str, target: Site) -> str:
+    """Return a name that is the same for each pull into a mirror, unless the source's snapshot has that name."""
+    root = target.core.entry(target.path(m.PULL_PROGRESS))
+    name = f"{STAGING_PREFIX}{root.inode}"
+    while source.status(snapshot, name) is not None:
+        name += "_"
+    return name

@@ -1,6 +1,6 @@
 """`promote`: end a mirror, so that its directory can take the place of the source."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from dfs.client import DfsClient
 from dfs.client.api.snapshots import name_for_now
@@ -32,34 +32,58 @@ def promote(target: DfsClient, directory: AnyPath) -> Promotion:
     A mirror that was restored to one of its snapshots stays so. The source is not contacted.
     Raise `NotFound` if the directory is not a mirror. The call can be repeated.
     """
-    site, snapshots = Site(target, directory, "target"), target.snapshots
-    (status,) = site.core.change(
-        lambda call: m.SetMirror(call, site.directory, promote=True), m.ListMirrorsReply
-    ).entries
+    site = Site(target, directory, role="target")
+    reply = site.core.change(lambda call: m.SetMirror(call, site.directory, promote=True), m.ListMirrorsReply)
+    (status,) = reply.entries
     history = site.history()
-    names = {it.status.name for it in history.snapshots}
-    previous = history.origin.previous if history.origin and history.origin.previous in names else status.snapshot
-    missing = tuple(it.path for it in status.missing)
-    notes = status.missing_count, missing, history.newer_than(status.snapshot), history.is_suspect
+    promotion = Promotion(
+        snapshot=status.snapshot,
+        taken_ms=status.taken_ms,
+        missing_count=status.missing_count,
+        missing=tuple(entry.path for entry in status.missing),
+        newer=history.newer_than(status.snapshot),
+        is_suspect=history.is_suspect,
+    )
+    previous = _state_before_pull(history) or status.snapshot
     if not status.is_incomplete or not previous:
-        return Promotion(status.snapshot, status.taken_ms, "", "", *notes)
-    restored = _restored_snapshot(site, history, previous)
-    previous = restored or previous
+        return promotion
+    rolled_back_to, saved = _roll_back(site, history, previous)
+    return replace(promotion, rolled_back_to=rolled_back_to, saved=saved)
+
+
+def _state_before_pull(history: History) -> str:
+    """Return the snapshot that the last pull has recorded as the state before it, or "" if that no longer exists."""
+    origin = history.origin
+    names = {snapshot.status.name for snapshot in history.snapshots}
+    return origin.previous if origin is not None and origin.previous in names else ""
+
+
+def _roll_back(site: Site, history: History, previous: str) -> tuple[str, str]:
+    """Revert an unfinished pull to the snapshot `previous`, and return `Promotion.rolled_back_to` and `saved`."""
+    snapshots = site.client.snapshots
+    restored_by_user = _restored_snapshot(site, history, previous)
+    rolled_back_to = restored_by_user or previous
     saved = history.free_name(name_for_now(m.LOCAL_CHANGES))
     try:
-        snapshots.restore(site.directory, previous, safety_name=saved)
+        snapshots.restore(site.directory, rolled_back_to, safety_name=saved)
     except HasSnapshots:
         raise HasSnapshots(
             f"{shown(site.directory)} is promoted, but its unfinished pull cannot be rolled back while subdirectories "
             "have snapshots; remove those and promote again, or use a copy: "
-            f"dfs cp -r {shell_quote(site.path(previous))} NEW_DIRECTORY"
+            f"dfs cp -r {shell_quote(site.path(rolled_back_to))} NEW_DIRECTORY"
         ) from None
-    has_repairs = history.is_suspect and site.has_rewritten(previous, saved)  # they may be the only intact copies
-    if not has_repairs and (restored or not site.differs(m.PULL_PROGRESS, saved)):
+
+    if history.is_suspect and site.has_rewritten(rolled_back_to, saved):
+        is_worth_keeping = True  # the repaired files may be the only intact copies
+    elif restored_by_user:
+        is_worth_keeping = False  # it equals that snapshot
+    else:
+        is_worth_keeping = site.differs(m.PULL_PROGRESS, saved)  # it has local changes
+    if not is_worth_keeping:
         snapshots.remove(site.directory, saved)
         saved = ""
     snapshots.remove(site.directory, m.PULL_PROGRESS)
-    return Promotion(status.snapshot, status.taken_ms, previous, saved, *notes)
+    return rolled_back_to, saved
 
 
 def _restored_snapshot(site: Site, history: History, previous: str) -> str:

@@ -12,9 +12,11 @@ def is_same_cluster(source: DfsClient, target: DfsClient) -> bool:
 
 
 def check_sites(source: Site, target: Site) -> None:
+    """Check the credentials for both clusters, and that the pull would not write into its own source."""
     if target.client.access.uses_key:
         raise errors.AccessDenied("a pull needs the cluster secret of the target, because keys cannot take snapshots")
-    if not source.client.grants().rights_at(source.directory) & m.KeyRights.READ:
+    rights = source.client.grants().rights_at(source.directory)
+    if not rights & m.KeyRights.READ:
         where = shown(source.directory)
         raise errors.AccessDenied(f"the source's access key needs the rights read and list in {where}")
     if is_same_cluster(source.client, target.client) and overlap(source.directory, target.directory):
@@ -24,14 +26,20 @@ def check_sites(source: Site, target: Site) -> None:
 
 
 def check_versioned(target: Site) -> None:
-    """The masters check this too, but only after the pull has created the directory or kept a lost state."""
+    """Check that the target is not inside a versioned directory, and has none with object lock.
+
+    The masters check this too, but only after the pull has created the directory or kept a lost state.
+    """
     above = target.versioned_above()
-    for status in target.versioned_below() if above is None else [above]:
-        m.check_pull_target(target.directory, status, is_above=above is not None)
+    if above is not None:
+        m.check_pull_target(target.directory, above, is_above=True)
+        return
+    for below in target.versioned_below():
+        m.check_pull_target(target.directory, below, is_above=False)
 
 
 def check_not_nested(target: Site) -> None:
-    """Check a directory that is not a mirror yet. Nested mirrors would revert each other's changes."""
+    """Check that a new mirror overlaps no other. Nested mirrors would revert each other's changes."""
     for other in target.client.snapshots.mirrors():
         if not other.is_promoted and overlap(other.directory, target.directory):
             raise errors.InvalidArgument(
@@ -41,8 +49,11 @@ def check_not_nested(target: Site) -> None:
 
 def check_related(source: Site, snapshot: str, target: Site) -> None:
     """Check that a directory that is not a mirror yet is empty, or could be an earlier copy of the source."""
-    names = {entry.path for entry in target.client.list(target.directory, limit=m.LIST_LIMIT_MAX)}
-    if names and names.isdisjoint(entry.path for entry in source.client.list(source.path(snapshot))):
+    target_names = {entry.path for entry in target.client.list(target.directory, limit=m.LIST_LIMIT_MAX)}
+    if not target_names:
+        return
+    source_names = (entry.path for entry in source.client.list(source.path(snapshot)))
+    if target_names.isdisjoint(source_names):
         raise errors.Fenced(
             f"{shown(target.directory)} has files, and none of its names is in the source; to save them in a snapshot "
             "and replace them, pull once with --force"

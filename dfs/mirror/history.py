@@ -1,21 +1,24 @@
 """Decide which snapshot to pull, against which base, under which name, and which ones to keep. Pure.
 
-A snapshot's ID is a hash of its name, time, root inode and totals. Retention periods are in UTC, and only those with a
-pull count. Snapshots that no pull has finished, such as `local-changes-*` and `lost-at-source-*`, never expire.
+A snapshot's ID is a hash of its name, time, root inode and totals, and its copy in a mirror has the same ID. A pulled
+snapshot also has an *origin*, whose serial orders the pulls. It is *partial* if the pull has omitted entries; its ID
+then has a suffix. It is *suspect* if it may have damaged files.
 """
 
 import re
 from dataclasses import dataclass
-from itertools import chain, count, pairwise
+from itertools import pairwise
 from typing import Final, NamedTuple
 
 from dfs.net import messages as m
 
 HOUR_MS: Final = 3_600_000
 DAY_MS: Final = 24 * HOUR_MS
+WEEK_MS: Final = 7 * DAY_MS
 MONDAY_MS: Final = 4 * DAY_MS  # the first Monday of 1970
-_SCHEDULED: Final = re.compile(r"(.+)-[0-9]{8}-[0-9]{4}(\.[0-9]+)?")  # the period is the first group
 GAPS_MAX: Final = 20  # snapshots that are kept because a later one lacks an entry
+IDLE_PERIODS_MAX: Final = 2  # a schedule that has taken no snapshot for more of its periods has ended
+_SCHEDULED: Final = re.compile(r"(?P<period>.+)-[0-9]{8}-[0-9]{4}(\.[0-9]+)?")
 _SAVED: Final = (m.LOCAL_CHANGES, m.LOST_AT_SOURCE)
 _STEM_MAX: Final = 60  # characters of a name that leave room for a suffix
 
@@ -28,173 +31,284 @@ class Base(NamedTuple):
 
     @property
     def lacking(self) -> frozenset[str]:
-        """The paths at which the target's snapshot differs."""
-        is_same = self.source.snapshot_id == self.target.snapshot_id
-        return frozenset(() if is_same else (entry.path for entry in self.target.notes.missing))
+        """The paths at which the target's snapshot differs from the source's."""
+        if self.source.snapshot_id == self.target.snapshot_id:
+            return frozenset()
+        return _missing_paths(self.target)
 
 
 @dataclass(frozen=True, slots=True)
 class History:
-    """The snapshots of one directory at the cluster time `time_ms`."""
+    """The snapshots of one directory at the cluster time `time_ms`.
+
+    A method that takes the history of the `source` is called on that of the mirror.
+    """
 
     snapshots: tuple[m.IdentifiedSnapshot, ...] = ()
     time_ms: int = 0
     position: m.Position | None = None
     is_suspect: bool = False  # damage was found, and no repair has finished since
 
-    def complete(self) -> list[m.IdentifiedSnapshot]:
-        """Return the snapshots that can be pulled or serve as a base, oldest first.
+    # --- the snapshots of this directory
 
-        One from the future was taken before the cluster time was reset, so it counts as old.
-        """
-        found = [
-            it for it in self.snapshots if not (it.status.name == m.PULL_PROGRESS or it.status.name.startswith(_SAVED))
-        ]
-        return sorted(found, key=lambda it: (it.status.created_ms <= self.time_ms, it.status.created_ms, _serial(it)))
+    def complete(self) -> list[m.IdentifiedSnapshot]:
+        """Return the snapshots that can be pulled or serve as a base, oldest first."""
+        return sorted(filter(_is_complete, self.snapshots), key=self._chronological_order)
+
+    def _chronological_order(self, snapshot: m.IdentifiedSnapshot) -> tuple[bool, int, int]:
+        """Return the sort key. A snapshot from the future was taken before the cluster time was reset, so it is old."""
+        created_ms = snapshot.status.created_ms
+        is_in_past = created_ms <= self.time_ms
+        return is_in_past, created_ms, _serial(snapshot)
 
     def pulled(self) -> list[m.IdentifiedSnapshot]:
         """Return the snapshots that pulls have finished, in that order."""
-        return sorted((it for it in self.complete() if it.origin is not None), key=_serial)
+        return sorted((snapshot for snapshot in self.complete() if snapshot.origin is not None), key=_serial)
+
+    @property
+    def last_pulled(self) -> m.IdentifiedSnapshot | None:
+        """The result of the last pull that has finished."""
+        pulled = self.pulled()
+        return pulled[-1] if pulled else None
 
     @property
     def latest(self) -> m.IdentifiedSnapshot | None:
         """The state in which the last pull left the directory, whether or not it finished."""
-        return max((it for it in self.snapshots if it.origin is not None), key=_serial, default=None)
+        return max((snapshot for snapshot in self.snapshots if snapshot.origin is not None), key=_serial, default=None)
 
     @property
     def origin(self) -> m.Origin | None:
+        """The source and the settings of the mirror, or None if the directory is not a mirror."""
         latest = self.latest
         return None if latest is None else latest.origin
 
     @property
     def unfinished_id(self) -> str | None:
+        """The ID of the snapshot whose pull was interrupted, if any."""
         latest = self.latest
-        return latest.snapshot_id if latest is not None and latest.status.name == m.PULL_PROGRESS else None
+        if latest is None or latest.status.name != m.PULL_PROGRESS:
+            return None
+        return latest.snapshot_id
 
     def count(self, prefix: str) -> int:
-        return sum(it.status.name.startswith(prefix) for it in self.snapshots)
+        return sum(snapshot.status.name.startswith(prefix) for snapshot in self.snapshots)
+
+    def has(self, wanted: m.IdentifiedSnapshot) -> bool:
+        return any(
+            snapshot.status == wanted.status and snapshot.snapshot_id == wanted.snapshot_id
+            for snapshot in self.snapshots
+        )
 
     def scheduled(self) -> list[tuple[str, m.IdentifiedSnapshot]]:
-        """Return the snapshots that have the name of a schedule's, each with its period, oldest first."""
-        named = ((_SCHEDULED.fullmatch(it.status.name), it) for it in self.complete())
-        return [(match[1], it) for match, it in named if match and m.period_length_s(match[1])]
+        """Return the snapshots that are named like those of a schedule, each with its period, oldest first."""
+        found = []
+        for snapshot in self.complete():
+            match = _SCHEDULED.fullmatch(snapshot.status.name)
+            if match and m.period_length_s(match["period"]):
+                found.append((match["period"], snapshot))
+        return found
+
+    def newer_than(self, name: str) -> str:
+        """Return the pulled snapshot that the source took last, if that was after the snapshot `name`; else ""."""
+        times_ms = {snapshot.status.name: taken_ms(snapshot) for snapshot in self.pulled()}
+        if name not in times_ms:
+            return ""
+        newest = max(times_ms, key=times_ms.__getitem__)
+        return newest if times_ms[newest] > times_ms[name] else ""
+
+    def free_name(self, name: str) -> str:
+        """Return `name`, with a numeric suffix if a snapshot has that name."""
+        taken = {snapshot.status.name for snapshot in self.snapshots}
+        candidate = name
+        number = 0
+        while candidate in taken:
+            number += 1
+            candidate = f"{name[:_STEM_MAX]}.{number}"
+        return candidate
+
+    # --- what to pull
 
     def stages(self, source: History) -> list[m.IdentifiedSnapshot]:
-        """Return the source's snapshots to pull before its newest, in order.
+        """Return the *stages*: the source's snapshots to pull before its newest, in order.
 
-        These are one that was interrupted, and the newest of each schedule, which outlives an outage or a slow pull.
+        These are one whose pull was interrupted, and the newest of each schedule. The source keeps the latter long
+        enough to serve as a base after an outage or a slow pull.
         """
-        theirs, held = source.complete(), {original_id(it) for it in self.complete()}
-        newest_ms, origin = theirs[-1].status.created_ms, self.origin
-        recent = {
-            m.period_kind(period): it
-            for period, it in source.scheduled()
-            if newest_ms - it.status.created_ms <= 2000 * m.period_length_s(period)  # its schedule still runs
-        }
-        start = max((n + 1 for n, it in enumerate(theirs) if it.snapshot_id in held), default=0)
-        after_ms = -1 if origin is None else origin.taken_ms
-        return [
-            *(it for it in theirs[:-1] if it.snapshot_id == self.unfinished_id),
-            *(it for it in theirs[start:-1] if it in recent.values() and taken_ms(it) >= after_ms),
-        ]
+        at_source = source.complete()
+        older = at_source[:-1]
+        interrupted = [snapshot for snapshot in older if snapshot.snapshot_id == self.unfinished_id]
 
-    def unconfirmed(self, source: History) -> list[m.IdentifiedSnapshot]:
-        """Return the snapshots with the last pulled version of an entry, unless the source has them or a later one."""
-        theirs = {it.snapshot_id for it in source.complete()}
-        confirmed = [it.status.created_ms for it in self.complete() if it.origin is None and it.snapshot_id in theirs]
-        last = [
-            *self._before_gaps(),
-            *self.pulled()[-1:],
-            *(it for it in self.snapshots if it.status.name == m.PULL_PROGRESS),
-        ]
-        return [
-            it
-            for it in last
-            if original_id(it) not in theirs and all(time_ms <= it.status.created_ms for time_ms in confirmed)
-        ]
+        held_ids = {original_id(snapshot) for snapshot in self.complete()}
+        held_indexes = [index for index, snapshot in enumerate(at_source) if snapshot.snapshot_id in held_ids]
+        after_last_held = older[max(held_indexes, default=-1) + 1 :]
 
-    def has(self, snapshot: m.IdentifiedSnapshot) -> bool:
-        return any((it.status, it.snapshot_id) == (snapshot.status, snapshot.snapshot_id) for it in self.snapshots)
+        of_schedules = _newest_of_running_schedules(source)
+        origin = self.origin
+        pulled_ms = -1 if origin is None else origin.taken_ms
+        scheduled = [
+            snapshot for snapshot in after_last_held if snapshot in of_schedules and taken_ms(snapshot) >= pulled_ms
+        ]
+        return interrupted + scheduled
 
-    def current_copy(self, wanted: m.IdentifiedSnapshot, source: str) -> m.IdentifiedSnapshot | None:
+    def current_copy(self, wanted: m.IdentifiedSnapshot, source_name: str) -> m.IdentifiedSnapshot | None:
         """Return the copy of a source's snapshot, if that leaves a pull nothing to do."""
         origin = self.origin
-        if origin is None or origin.is_promoted or origin.source != source or self.unfinished_id is not None:
+        if origin is None or origin.is_promoted or origin.source != source_name:
             return None
-        if self.is_suspect:
+        if self.unfinished_id is not None or self.is_suspect:
             return None
-        trusted = (it for it in reversed(self.pulled()) if not it.notes.is_suspect)
-        return next((it for it in trusted if it.snapshot_id == wanted.snapshot_id), None)
+        for snapshot in reversed(self.pulled()):
+            if snapshot.snapshot_id == wanted.snapshot_id and not snapshot.notes.is_suspect:
+                return snapshot
+        return None
 
     def base(self, source: History) -> Base | None:
         """Return the newest of the source's snapshots that this directory has too. Either may be the original."""
-        own = self._bases()
-        return next((Base(it, own[it.snapshot_id]) for it in source.complete()[::-1] if it.snapshot_id in own), None)
+        bases = self._bases()
+        for snapshot in reversed(source.complete()):
+            if snapshot.snapshot_id in bases:
+                return Base(source=snapshot, target=bases[snapshot.snapshot_id])
+        return None
 
     def _bases(self) -> dict[str, m.IdentifiedSnapshot]:
-        """Return the trusted snapshots by ID. A partial one that lists all it lacks also has its original's ID."""
-        trusted = [it for it in sorted(self.complete(), key=_serial) if not it.notes.is_suspect]
-        listed = {original_id(it): it for it in trusted if it.notes.missing_count == len(it.notes.missing)}
-        return listed | {it.snapshot_id: it for it in trusted}
+        """Return the snapshots that can be a base, by ID.
 
-    def newer_than(self, name: str) -> str:
-        """Return the pulled snapshot that the source took last, if that was after the snapshot `name`."""
-        times = {it.status.name: taken_ms(it) for it in self.pulled()}
-        newest = max(times, key=times.__getitem__, default="")
-        return newest if name in times and times[newest] > times[name] else ""
+        A partial one that lists all that it lacks also stands in for its original, unless a full copy exists.
+        """
+        trusted = [snapshot for snapshot in sorted(self.complete(), key=_serial) if not snapshot.notes.is_suspect]
+        bases = {}
+        for snapshot in trusted:
+            if snapshot.notes.missing_count == len(snapshot.notes.missing):
+                bases[original_id(snapshot)] = snapshot
+        for snapshot in trusted:
+            bases[snapshot.snapshot_id] = snapshot
+        return bases
 
-    def free_name(self, name: str) -> str:
-        taken = {it.status.name for it in self.snapshots}
-        return next(it for it in chain([name], (f"{name[:_STEM_MAX]}.{n}" for n in count(1))) if it not in taken)
+    # --- what to keep
+
+    def unconfirmed(self, source: History) -> list[m.IdentifiedSnapshot]:
+        """Return the snapshots whose state the source may have lost.
+
+        The candidates are those with the last pulled version of some entry. A candidate is confirmed if the source has
+        it, or has a later snapshot that was taken in this directory.
+        """
+        source_ids = {snapshot.snapshot_id for snapshot in source.complete()}
+        confirmed_times_ms = [
+            snapshot.status.created_ms
+            for snapshot in self.complete()
+            if snapshot.origin is None and snapshot.snapshot_id in source_ids
+        ]
+
+        def is_confirmed(snapshot: m.IdentifiedSnapshot) -> bool:
+            if original_id(snapshot) in source_ids:
+                return True
+            return any(time_ms > snapshot.status.created_ms for time_ms in confirmed_times_ms)
+
+        unfinished = [snapshot for snapshot in self.snapshots if snapshot.status.name == m.PULL_PROGRESS]
+        candidates = self._before_gaps() + self.pulled()[-1:] + unfinished
+        return [snapshot for snapshot in candidates if not is_confirmed(snapshot)]
 
     def _before_gaps(self) -> list[m.IdentifiedSnapshot]:
-        """While the mirror is partial, return the last snapshot before each gap. It may have the only intact copy."""
-        found: list[tuple[bool, int, m.IdentifiedSnapshot]] = []
+        """While the mirror is partial, return the last snapshot before each gap. It may have the only intact copy.
+
+        A *gap* begins with a snapshot that lacks an entry which its predecessor has. Of too many gaps, those whose
+        entry is still missing under the same path are preferred, and then the oldest.
+        """
         pulled = self.pulled()
+        still_missing: list[m.IdentifiedSnapshot] = []  # both lists have the newest first
+        others: list[m.IdentifiedSnapshot] = []
         for later, earlier in pairwise(reversed(pulled)):
             if not later.notes.missing_count:
                 break
-            began = _paths(later.notes) - _paths(earlier.notes)
-            if began or later.notes.missing_count > earlier.notes.missing_count:
-                found.append((bool(began & _paths(pulled[-1].notes)), len(found), earlier))
-        chosen = sorted(found)[-GAPS_MAX:]  # preferably the oldest whose entry is still missing under the same path
-        return sorted((snapshot for _, _, snapshot in chosen), key=_serial)
+            newly_missing = _missing_paths(later) - _missing_paths(earlier)
+            if newly_missing & _missing_paths(pulled[-1]):
+                still_missing.append(earlier)
+            elif newly_missing or later.notes.missing_count > earlier.notes.missing_count:
+                others.append(earlier)
+        preferred_last = others + still_missing
+        return sorted(preferred_last[-GAPS_MAX:], key=_serial)
 
     def expired(self, retention: m.Retention, source: History | None = None) -> list[str]:
         """Return the names of the pulled snapshots that `retention` does not keep.
 
-        The last and the newest stay, and so do the newest common one of each schedule, and `_before_gaps`.
-        A period keeps its first snapshot, by this cluster's clock, so the source cannot displace it with later ones.
+        Snapshots that no pull has finished, such as `local-changes-*` and `lost-at-source-*`, never expire.
         """
-        pulled = [it.status for it in self.pulled()]
-        kept = {status.name for status in pulled[-max(1, retention.last) :]}
-        copies = {original_id(it): it.status.name for it in self.pulled()}  # repairs must not displace other states
-        kept.update([*copies.values()][-max(1, retention.last) :])
-        by_age = sorted(self.pulled(), key=lambda it: 0 if it.origin is None else it.origin.taken_ms)
-        kept.update(it.status.name for it in by_age[-1:])  # not the last one if the source went back in time
-        bases, scheduled = self._bases(), (source or History()).scheduled()
-        common = {m.period_kind(period): bases[it.snapshot_id] for period, it in scheduled if it.snapshot_id in bases}
-        kept.update(it.status.name for it in (*common.values(), *self._before_gaps()))
-        for number, length_ms in (retention.hourly, HOUR_MS), (retention.daily, DAY_MS), (retention.weekly, 7 * DAY_MS):
-            firsts: dict[int, str] = {}
-            for status in pulled:
-                firsts.setdefault((status.created_ms - MONDAY_MS) // length_ms, status.name)
-            kept.update(list(firsts.values())[::-1][:number])
-        return [status.name for status in pulled if status.name not in kept]
+        pulled = self.pulled()
+        kept = _most_recent(pulled, max(1, retention.last))
+        kept += _first_of_periods(pulled, HOUR_MS, retention.hourly)
+        kept += _first_of_periods(pulled, DAY_MS, retention.daily)
+        kept += _first_of_periods(pulled, WEEK_MS, retention.weekly)
+        kept += self._before_gaps()
+        if source is not None:
+            kept += self._newest_bases_of_schedules(source)
+        kept_names = {snapshot.status.name for snapshot in kept}
+        return [snapshot.status.name for snapshot in pulled if snapshot.status.name not in kept_names]
+
+    def _newest_bases_of_schedules(self, source: History) -> list[m.IdentifiedSnapshot]:
+        """Return, for each schedule of the source, the newest of its snapshots that this directory has too."""
+        bases = self._bases()
+        by_kind: dict[str, m.IdentifiedSnapshot] = {}
+        for period, snapshot in source.scheduled():
+            if snapshot.snapshot_id in bases:
+                by_kind[m.period_kind(period)] = bases[snapshot.snapshot_id]
+        return list(by_kind.values())
 
 
-def _paths(notes: m.PullNotes) -> set[str]:
-    return {entry.path for entry in notes.missing}
+def original_id(snapshot: m.IdentifiedSnapshot) -> str:
+    """Return the ID of the snapshot that was pulled, without the suffix of a partial copy."""
+    if not snapshot.notes.missing_count:
+        return snapshot.snapshot_id
+    without_suffix, _, _ = snapshot.snapshot_id.rpartition("/")
+    return without_suffix
+
+
+def taken_ms(snapshot: m.IdentifiedSnapshot) -> int:
+    """Return when the original of a snapshot was taken, by the clock of its cluster."""
+    return snapshot.status.created_ms if snapshot.origin is None else snapshot.origin.taken_ms
+
+
+def _is_complete(snapshot: m.IdentifiedSnapshot) -> bool:
+    name = snapshot.status.name
+    return name != m.PULL_PROGRESS and not name.startswith(_SAVED)
+
+
+def _missing_paths(snapshot: m.IdentifiedSnapshot) -> frozenset[str]:
+    return frozenset(entry.path for entry in snapshot.notes.missing)
 
 
 def _serial(snapshot: m.IdentifiedSnapshot) -> int:
     return 0 if snapshot.origin is None else snapshot.origin.serial
 
 
-def original_id(snapshot: m.IdentifiedSnapshot) -> str:
-    """Return the ID of the snapshot that was pulled. A partial copy has a suffix."""
-    return snapshot.snapshot_id.rpartition("/")[0] if snapshot.notes.missing_count else snapshot.snapshot_id
+def _newest_of_running_schedules(history: History) -> list[m.IdentifiedSnapshot]:
+    """Return the newest snapshot of each schedule that still ran when the directory's last snapshot was taken."""
+    newest_ms = history.complete()[-1].status.created_ms
+    by_kind: dict[str, m.IdentifiedSnapshot] = {}
+    for period, snapshot in history.scheduled():
+        period_ms = m.period_length_s(period) * 1000
+        if newest_ms - snapshot.status.created_ms <= IDLE_PERIODS_MAX * period_ms:
+            by_kind[m.period_kind(period)] = snapshot
+    return list(by_kind.values())
 
 
-def taken_ms(snapshot: m.IdentifiedSnapshot) -> int:
-    return snapshot.status.created_ms if snapshot.origin is None else snapshot.origin.taken_ms
+def _most_recent(pulled: list[m.IdentifiedSnapshot], count: int) -> list[m.IdentifiedSnapshot]:
+    """Return the results of the last `count` pulls, and the snapshots that must stay with them."""
+    recent = pulled[-count:]
+    # A repair pulls the same original again, and must not displace the other states.
+    last_copies = {original_id(snapshot): snapshot for snapshot in pulled}
+    recent += list(last_copies.values())[-count:]
+    # If the source went back in time, its newest snapshot is not the last one that was pulled.
+    recent += sorted(pulled, key=taken_ms)[-1:]
+    return recent
+
+
+def _first_of_periods(pulled: list[m.IdentifiedSnapshot], period_ms: int, count: int) -> list[m.IdentifiedSnapshot]:
+    """Return the first snapshot of each of the last `count` periods that have one. Periods are in UTC.
+
+    The time is that of this cluster, so the source cannot displace a period's snapshot with later ones.
+    """
+    first_by_period: dict[int, m.IdentifiedSnapshot] = {}
+    for snapshot in pulled:
+        period = (snapshot.status.created_ms - MONDAY_MS) // period_ms
+        first_by_period.setdefault(period, snapshot)
+    return list(reversed(first_by_period.values()))[:count]

@@ -1,17 +1,23 @@
-"""Turn the steps of a plan into changes of bounded size, each with the ranges of the source that it needs."""
+"""Turn the steps of a plan into *items*: changes of bounded size, each with the ranges of the source that it needs.
+
+A file is first described as a sequence of *runs*: data to send, holes, and bytes that the target already has. If the
+runs exceed one batch, the file takes several items. All but the last extend a draft (dfs.mirror.drafts).
+"""
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import chain, groupby
+from itertools import groupby
 from typing import Final, NamedTuple
 
 from dfs import paths
 from dfs.client.diff.pages import changed_ranges
 from dfs.errors import DfsError
-from dfs.mirror.drafts import Drafts, draft_attributes, removal
-from dfs.mirror.plan import Edit, Links, Write, attributes_of
+from dfs.mirror.drafts import Drafts, draft_attributes, draft_removal
+from dfs.mirror.entries import attributes_of
+from dfs.mirror.reader import cut
 from dfs.mirror.reuse import Basis, Matcher
 from dfs.mirror.site import Site
+from dfs.mirror.steps import Edit, Links, Write
 from dfs.net import messages as m
 from dfs.net.attributes import xattrs_size
 from dfs.net.parts import HOLE_NUMBER, KEPT_EXTENTS_MAX, KEPT_NUMBER, FileStatus
@@ -21,30 +27,37 @@ WHOLE_SIZE_MAX: Final = 32 * 1024  # bytes; a changed file up to this size is no
 UNCOMPARED_SIZE_MAX: Final = 256 * 1024  # the same for the requests that compare it with the target's file
 JOINED_SIZE_MAX: Final = 64 * 1024 * 1024  # bytes that are compared before they are passed on
 EXTENTS_PER_CHANGE: Final = 2 * KEPT_EXTENTS_MAX
-DATA: Final = 0  # the number of a batch's chunk
+SIZE_PER_WEIGHT: Final = 512  # this many bytes of paths and attributes weigh as much as an ordinary change
+RUNS_PER_WEIGHT: Final = 2  # and so do this many runs
+DATA: Final = 0  # the chunk number of data that is sent, because a batch has only one chunk
 
 
 class Run(NamedTuple):
-    """Bytes of a file. `number` is DATA, HOLE_NUMBER or KEPT_NUMBER; `donor` replaces that of the change."""
+    """A range of a file, which becomes one extent."""
 
-    number: int
+    number: int  # DATA, HOLE_NUMBER, or KEPT_NUMBER for the bytes at the same offsets of a donor
     span: range
-    donor: m.Donor | None = None
+    donor: m.Donor | None = None  # None selects the donor of the change
+
+    @property
+    def data_size(self) -> int:
+        return len(self.span) if self.number == DATA else 0
 
 
 class Item(NamedTuple):
-    """A change, to which `runs` add extents. If it fails, the pull lacks the entry `owner`; with None, nothing."""
+    """A change, to which `runs` add extents."""
 
     change: m.PulledChange
-    owner: str | None
+    owner: str | None  # the entry that the pull omits if the change fails; None if a failure is harmless
     links: Links = ()
     runs: Sequence[Run] = ()
-    path: str = ""  # at the source
-    status: FileStatus | None = None
-    error: DfsError | None = None  # why it cannot be sent
+    source_path: str = ""  # of the file that has the data
+    status: FileStatus | None = None  # of that file
+    error: DfsError | None = None  # why the item cannot be sent
 
     @property
     def ranges(self) -> list[range]:
+        """The ranges to read from the source."""
         return [run.span for run in self.runs if run.number == DATA]
 
     @property
@@ -56,10 +69,11 @@ class Item(NamedTuple):
         """Estimate the masters' work and the size in the log, without the hard links. An ordinary change has 1."""
         change = self.change
         size = len(change.path) + len(change.source) + len(change.donor) + len(change.link)
-        size += sum(len(donor.path) for donor in {run.donor for run in self.runs} if donor)
+        donors = {run.donor for run in self.runs if run.donor is not None}
+        size += sum(len(donor.path) for donor in donors)
         if change.attributes is not None and change.attributes.xattrs:
             size += xattrs_size((name, value or b"") for name, value in change.attributes.xattrs)
-        return 1 + size // 512 + len(self.runs) // 2
+        return 1 + size // SIZE_PER_WEIGHT + len(self.runs) // RUNS_PER_WEIGHT
 
 
 def edit_item(edit: Edit, owner: str | None) -> Item:
@@ -68,106 +82,155 @@ def edit_item(edit: Edit, owner: str | None) -> Item:
 
 @dataclass(kw_only=True)
 class Divider:
-    """Divides files into changes with at most `batch_size` bytes of data."""
+    """Divides files into items with at most `batch_size` bytes of data."""
 
     source: Site
-    snapshot_path: str
-    base_path: str
+    snapshot_path: str  # at the source, of the snapshot that is being pulled
+    base_path: str  # at the source, of the base; "" if there is none
     drafts: Drafts
     matcher: Matcher
     batch_size: int
 
     def items(self, write: Write) -> Iterator[Item]:
-        entry, status, path = write.entry, write.entry.status, paths.join(self.snapshot_path, write.path)
-        draft, start, earlier = self.drafts.take(write)
-        runs = self._runs(write, path, start, [*earlier, *self._present_basis(write)])
-        groups = grouped(
-            runs, lambda run: len(run.span) if run.number == DATA else 0, self.batch_size, EXTENTS_PER_CHANGE
+        """Yield the items that store a file, and then those that remove the drafts of its earlier revisions."""
+        draft = self.drafts.take(write)
+        if write.entry.status.extent_count:
+            bases = [*draft.earlier, *self._present_basis(write)]
+            runs = self._runs(write, draft.size, bases)
+            for group in grouped(runs, lambda run: run.data_size, self.batch_size, EXTENTS_PER_CHANGE):
+                is_first = group[0].span.start == 0
+                is_last = group[-1].span.stop == write.entry.status.size
+                if is_first and not is_last:
+                    yield edit_item(self.drafts.creation(), owner=write.path)
+                yield self._file_item(write, group, draft.path, is_first=is_first, is_last=is_last)
+        else:
+            yield self._file_item(write, [], draft.path, is_first=True, is_last=True)
+        for basis in draft.earlier:
+            yield edit_item(draft_removal(basis), owner=write.path)
+
+    def _file_item(self, write: Write, runs: Sequence[Run], draft_path: str, *, is_first: bool, is_last: bool) -> Item:
+        """Return the item for a part of a file. The last one gives the file its own path and attributes."""
+        status = write.entry.status
+        donor_entry = write.entry if write.earlier is None else write.earlier.entry
+        change = m.PulledChange(
+            action=m.PullAction.FILE,
+            path=write.path if is_last else draft_path,
+            source="" if is_first else draft_path,
+            attributes=attributes_of(status) if is_last else draft_attributes(write),
+            link=status.link,
+            content_id=write.entry.content_id,
+            donor=write.donor,
+            donor_content_id=donor_entry.content_id,
         )
-        for own in groups if status.extent_count else [[]]:
-            is_first, is_last = not own or not own[0].span.start, not own or own[-1].span.stop == status.size
-            if is_first and not is_last:
-                yield edit_item(self.drafts.creation(), write.path)
-            change = m.PulledChange(
-                m.PullAction.FILE,
-                path=write.path if is_last else draft,
-                source="" if is_first else draft,
-                attributes=attributes_of(status) if is_last else draft_attributes(write),
-                link=status.link,
-                content_id=entry.content_id,
-                donor=write.donor,
-                donor_content_id=(write.earlier or write).entry.content_id,
-            )
-            yield Item(change, write.path, write.links if is_last else (), own, path, status)
-        yield from (edit_item(removal(it.donor.path.partition("/")[2]), write.path) for it in earlier)
+        return Item(
+            change=change,
+            owner=write.path,
+            links=write.links if is_last else (),
+            runs=runs,
+            source_path=self.source_path(write),
+            status=status,
+        )
+
+    def source_path(self, write: Write) -> str:
+        return paths.join(self.snapshot_path, write.path)
 
     def _present_basis(self, write: Write) -> list[Basis]:
+        """Return the file that the write replaces, if it is worth a comparison."""
         present = write.present
         if present is None or not present.status.extent_count:
             return []
-        if min(present.status.size, write.entry.status.size) <= min(UNCOMPARED_SIZE_MAX, self.batch_size):
+        common_size = min(present.status.size, write.entry.status.size)
+        if common_size <= min(UNCOMPARED_SIZE_MAX, self.batch_size):
             return []
-        return [Basis(m.Donor(f"{m.PULL_PROGRESS}/{write.path}", present.content_id), present.status.size)]
+        donor = m.Donor(f"{m.PULL_PROGRESS}/{write.path}", present.content_id)
+        return [Basis(donor, present.status.size)]
 
-    def _runs(self, write: Write, path: str, start: int, bases: Sequence[Basis]) -> Iterator[Run]:
-        """Divide a file from `start` on. No data exceeds the size of a batch."""
-        changed = self._without_arrived(path, write.entry.status, self._changed(write, path, start), bases)
-        for run in _joined(changed):
-            if start < run.span.start:
-                yield Run(KEPT_NUMBER, range(start, run.span.start))
-            start, size = run.span.stop, self.batch_size if run.number == DATA else len(run.span)
-            yield from (run._replace(span=run.span[at : at + size]) for at in range(0, len(run.span), size))
-        if start < write.entry.status.size:
-            yield Run(KEPT_NUMBER, range(start, write.entry.status.size))
+    def _runs(self, write: Write, start: int, bases: Sequence[Basis]) -> Iterator[Run]:
+        """Yield the runs of a file from `start` to its end. No run of data exceeds the size of a batch."""
+        changed = self._changed_runs(write, start)
+        offset = start
+        for run in _joined(self._reusing(write, changed, bases)):
+            if offset < run.span.start:
+                yield Run(KEPT_NUMBER, range(offset, run.span.start))
+            offset = run.span.stop
+            piece_size = self.batch_size if run.number == DATA else len(run.span)
+            for span in cut([run.span], piece_size):
+                yield run._replace(span=span)
+        if offset < write.entry.status.size:
+            yield Run(KEPT_NUMBER, range(offset, write.entry.status.size))
 
-    def _changed(self, write: Write, path: str, start: int) -> Iterator[Run]:
-        """Yield the data and the holes that the donor of a file lacks."""
-        status, earlier = write.entry.status, write.earlier
-        found: Iterable[m.ChangedRange] = [m.ChangedRange(start, status.size - start)]
-        if write.donor and earlier is None:
-            found = ()
-        elif earlier is not None and status.size > WHOLE_SIZE_MAX:
-            snapshot = self.base_path if write.is_in_base else self.snapshot_path
-            old_path, old_revision = paths.join(snapshot, earlier.path), earlier.entry.status.version
-            found = changed_ranges(
-                self.source.core.ask, m.DiffFile(old_path, path, old_revision, status.version, start)
+    def _changed_runs(self, write: Write, start: int) -> Iterator[Run]:
+        """Yield the data and the holes from `start` on that the donor of a file lacks."""
+        if write.has_complete_donor:
+            return
+        request = self._diff_request(write, start)
+        if request is None:
+            yield Run(DATA, range(start, write.entry.status.size))
+            return
+        for changed in changed_ranges(self.source.core.ask, request):
+            number = HOLE_NUMBER if changed.is_hole else DATA
+            yield Run(number, range(changed.offset, changed.offset + changed.length))
+
+    def _diff_request(self, write: Write, start: int) -> m.DiffFile | None:
+        """Return the request that lists the ranges to send, or None if the whole file is sent."""
+        status = write.entry.status
+        path = self.source_path(write)
+        if write.earlier is not None and status.size > WHOLE_SIZE_MAX:
+            snapshot_path = self.base_path if write.is_in_base else self.snapshot_path
+            return m.DiffFile(
+                old=paths.join(snapshot_path, write.earlier.path),
+                new=path,
+                old_version=write.earlier.entry.status.version,
+                new_version=status.version,
+                offset=start,
             )
-        elif status.hole_size:
-            found = changed_ranges(self.source.core.ask, m.DiffFile(path, path, 0, status.version, start))
-        return (Run(HOLE_NUMBER if it.is_hole else DATA, range(it.offset, it.offset + it.length)) for it in found)
+        if status.hole_size:  # a comparison with an empty file tells the data from the holes
+            return m.DiffFile(old=path, new=path, old_version=0, new_version=status.version, offset=start)
+        return None
 
-    def _without_arrived(
-        self, path: str, status: FileStatus, runs: Iterable[Run], bases: Sequence[Basis]
-    ) -> Iterator[Run]:
-        """Replace the data that the target has. Each offset is compared with the first basis that reaches it."""
+    def _reusing(self, write: Write, runs: Iterable[Run], bases: Sequence[Basis]) -> Iterator[Run]:
+        """Replace the data that one of `bases` has. Each offset is compared with the first basis that reaches it."""
 
         def basis_of(run: Run) -> Basis | None:
-            return next((it for it in bases if run.number == DATA and run.span.start < it.size), None)
+            if run.number != DATA:
+                return None
+            return next((basis for basis in bases if run.span.start < basis.size), None)
 
-        ends = sorted({it.size for it in bases})
-        for basis, own in groupby(chain.from_iterable(_cut(run, ends) for run in runs), key=basis_of):
+        basis_ends = sorted({basis.size for basis in bases})
+        pieces = (piece for run in runs for piece in _split_at(run, basis_ends))
+        for basis, group in groupby(pieces, key=basis_of):
             if basis is None:
-                yield from own
-            else:
-                for span, is_equal in self.matcher.divide(path, status, (run.span for run in own), basis):
-                    yield Run(KEPT_NUMBER, span, basis.donor) if is_equal else Run(DATA, span)
+                yield from group
+                continue
+            spans = (run.span for run in group)
+            for span, is_equal in self.matcher.divide(self.source_path(write), write.entry.status, spans, basis):
+                yield Run(KEPT_NUMBER, span, basis.donor) if is_equal else Run(DATA, span)
 
 
-def _cut(run: Run, offsets: Sequence[int]) -> Iterator[Run]:
+def _split_at(run: Run, offsets: Sequence[int]) -> Iterator[Run]:
+    """Divide a run at each of the sorted `offsets` that is inside it."""
     start = run.span.start
-    for stop in (*(it for it in offsets if start < it < run.span.stop), run.span.stop):
-        yield run._replace(span=range(start, stop))
-        start = stop
+    for offset in offsets:
+        if start < offset < run.span.stop:
+            yield run._replace(span=range(start, offset))
+            start = offset
+    yield run._replace(span=range(start, run.span.stop))
 
 
 def _joined(runs: Iterable[Run]) -> Iterator[Run]:
-    """Merge adjacent runs of one kind."""
-    last: Run | None = None
+    """Merge adjacent runs of one kind, until they reach `JOINED_SIZE_MAX`."""
+    pending: Run | None = None
     for run in runs:
-        is_adjacent = last is not None and last._replace(span=run.span) == run and last.span.stop == run.span.start
-        if last is not None and is_adjacent and len(last.span) < JOINED_SIZE_MAX:
-            last = run._replace(span=range(last.span.start, run.span.stop))
+        if pending is None:
+            pending = run
+        elif _continues(pending, run) and len(pending.span) < JOINED_SIZE_MAX:
+            pending = pending._replace(span=range(pending.span.start, run.span.stop))
         else:
-            yield from [last] if last else ()
-            last = run
-    yield from [last] if last else ()
+            yield pending
+            pending = run
+    if pending is not None:
+        yield pending
+
+
+def _continues(before: Run, after: Run) -> bool:
+    return before.number == after.number and before.donor == after.donor and before.span.stop == after.span.start

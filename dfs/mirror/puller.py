@@ -1,10 +1,13 @@
-"""`pull`: check the mirror, choose the snapshots, repeat attempts that were overtaken, verify, and apply retention."""
+"""`pull`: choose the snapshots to pull, run the attempts, verify and repair, and apply the retention.
+
+A pull copies the source's newest snapshot. It first copies some older ones, the *stages* (see `History.stages`). Each
+snapshot takes one or more attempts (dfs.mirror.attempt). An attempt is *overtaken* if a client writes to the mirror, or
+if a snapshot that it reads is removed. It is then repeated with the snapshots that exist by then.
+"""
 
 from collections.abc import Mapping
 from contextlib import nullcontext, suppress
-from dataclasses import dataclass
-from functools import partial
-from itertools import count
+from dataclasses import dataclass, field
 from typing import Final
 
 from msgspec.structs import asdict, replace
@@ -23,7 +26,7 @@ from dfs.mirror.reader import SourceReader
 from dfs.mirror.site import Site
 from dfs.mirror.verification import Verification
 from dfs.net import messages as m
-from dfs.net.parts import CallId, NewAttributes, SnapshotStatus
+from dfs.net.parts import NewAttributes, SnapshotStatus
 from dfs.paths import AnyPath, shown
 from dfs.rules.formatting import shell_quote
 from dfs.runtime.log import get_logger
@@ -34,7 +37,9 @@ ATTEMPTS_MAX: Final = 100  # each keeps the progress of the earlier ones
 STAGES_MAX: Final = 8  # per pull; on a slow link, new ones can appear as fast as they are pulled
 VERIFICATIONS_MAX: Final = 3  # one is repeated if the mirror has changed before its repair
 SAVED_PER_PULL_MAX: Final = 3  # with more local changes than this during one pull, a client is still writing
+_NUMBER_LIMIT: Final = 1 << 53  # the rate and the settings must be below this
 _OVERTAKEN: Final = (errors.Conflict, errors.NotFound, errors.NotADirectory, errors.IsADirectory)
+# The errors that any other snapshot would meet too.
 _GENERAL: Final = (errors.Fenced, errors.NoQuorum, errors.OutcomeUnknown, ConnectionError, TimeoutError)
 
 log = get_logger(__name__)
@@ -106,19 +111,34 @@ def pull(
     target has object lock or is inside a versioned directory. If some entries cannot be pulled or verified, finish the
     others, and then raise the first error.
     """
-    counts = dict(asdict(retention) if isinstance(retention, m.Retention) else retention or {})
+    settings = _checked_settings(rate, retention, max_age_s)
+    source_context = _limited(source, rate) if rate else nullcontext(source)
+    with source_context as source_client:
+        puller = _Puller(
+            source=Site(source_client, source_directory, role="source"),
+            target=Site(target, target_directory, role="target"),
+            rate=rate,
+            settings=settings,
+            events=events or PullEvents(),
+        )
+        puller.prepare(force=force)
+        return puller.run(verify=verify)
+
+
+def _checked_settings(rate: int, retention: m.Retention | Mapping[str, int] | None, max_age_s: int | None) -> _Settings:
+    """Raise `InvalidArgument` unless these arguments of `pull` are valid."""
+    if isinstance(retention, m.Retention):
+        retention = asdict(retention)
+    counts = dict(retention or {})
     if unknown := counts.keys() - asdict(RETENTION).keys():
         raise errors.InvalidArgument(f"unknown retention {min(unknown)!r}; use last, hourly, daily or weekly")
-    numbers = rate, max_age_s or 0, *counts.values()
-    if not all(isinstance(number, int) and 0 <= number < 1 << 53 for number in numbers) or max_age_s == 0:
+    numbers = [rate, max_age_s or 0, *counts.values()]
+    are_in_range = all(isinstance(number, int) and 0 <= number < _NUMBER_LIMIT for number in numbers)
+    if not are_in_range or max_age_s == 0:
         raise errors.InvalidArgument(
             "the rate and retention must be integers from 0, and the maximum age from 1 second"
         )
-    with _limited(source, rate) if rate else nullcontext(source) as remote:
-        sites = Site(remote, source_directory, "source"), Site(target, target_directory, "target")
-        puller = _Puller(*sites, rate, _Settings(counts, max_age_s), events)
-        puller.prepare(force=force)
-        return puller.run(verify=verify)
+    return _Settings(counts, max_age_s)
 
 
 def _limited(client: DfsClient, rate: int) -> DfsClient:
@@ -127,12 +147,10 @@ def _limited(client: DfsClient, rate: int) -> DfsClient:
 
 
 def _concerns_snapshot(error: errors.DfsError) -> bool:
-    """Whether a newer snapshot may avoid an error, such as an exceeded quota or an unreadable chunk."""
-    return "handle" in error.details or not (isinstance(error, _GENERAL) or m.MODIFIED_LOCALLY in error.details)
-
-
-def _keep_request(directory: str, name: str, new_name: str, call: CallId) -> m.KeepPulled:
-    return m.KeepPulled(call, directory, name, new_name)
+    """Return whether a newer snapshot may avoid an error, such as an exceeded quota or an unreadable chunk."""
+    if "handle" in error.details:  # the error concerns one chunk
+        return True
+    return not isinstance(error, _GENERAL) and m.MODIFIED_LOCALLY not in error.details
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,104 +160,111 @@ class _Settings:
     retention: Mapping[str, int]
     max_age_s: int | None
 
-    def over(self, stored: m.Origin | None) -> tuple[m.Retention, int]:
-        retention, max_age_s = (RETENTION, MAX_AGE_S) if stored is None else (stored.retention, stored.max_age_s)
+    def merged_with(self, stored: m.Origin | None) -> tuple[m.Retention, int]:
+        """Return the retention and the maximum age. What the caller did not give is as stored, or else the default."""
+        retention = RETENTION if stored is None else stored.retention
+        max_age_s = MAX_AGE_S if stored is None else stored.max_age_s
         return replace(retention, **self.retention), self.max_age_s or max_age_s
 
 
 @dataclass(frozen=True, slots=True)
 class _Damage:
-    """The files that a repair replaces. Damage that was found earlier may be at or below any `unverified` path."""
+    """The files that a repair replaces."""
 
     snapshot: str  # the one that was verified
     differing: frozenset[str]
-    unverified: frozenset[str]
+    unverified: frozenset[str]  # damage that was found earlier may be at or below any of these paths
 
     def __contains__(self, path: object) -> bool:
         return m.reported_path(str(path)) in self.differing or not self.unverified.isdisjoint(prefixes(str(path)))
 
 
+@dataclass(slots=True, kw_only=True)
+class _Series:
+    """The state of a series of attempts, which ends when the target has the source's newest snapshot."""
+
+    damage: _Damage | None  # set if the series is a repair
+    verified: str  # the snapshot that must still be the mirror's latest; "" once the damage is marked, or without any
+    uses_base: bool
+    attempt_count: int = 0
+    tried_stages: set[str] = field(default_factory=set)  # by ID
+
+
 class _Puller:
-    def __init__(self, source: Site, target: Site, rate: int, settings: _Settings, events: PullEvents | None) -> None:
-        self._source, self._target, self._events = source, target, events or PullEvents()
-        self._reader = SourceReader(source.core, rate, self._events.received)
-        self._name = f"{source.client.access.cluster}:{source.directory}"
+    """One call of `pull`."""
+
+    def __init__(self, *, source: Site, target: Site, rate: int, settings: _Settings, events: PullEvents) -> None:
+        self._source = source
+        self._target = target
         self._settings = settings
-        self._was_suspect = self._is_suspect = False  # the mirror, before and after the last attempt
-        self._overridden = 0  # the serial of the state that `force` was given for
-        self._result, self._omissions = PullResult(), Omissions()  # of the last attempt
+        self._events = events
+        self._reader = SourceReader(source.core, rate, events.received)
+        self._source_name = f"{source.client.access.cluster}:{source.directory}"
+        self._result = PullResult()
+        self._forced_serial = 0  # the serial of the mirror's state that `force` was given for
+        self._was_suspect = False  # the mirror, before the last attempt
+        self._is_suspect = False  # the mirror, after the last attempt
+        self._omissions = Omissions()  # of the last attempt
 
     def prepare(self, *, force: bool) -> None:
         """Refuse what cannot work before anything changes, then create the target."""
-        source, target = self._source, self._target
+        source = self._source
+        target = self._target
         guards.check_sites(source, target)
         newest = self._source_history().complete()[-1]
         if source.versioned_above():
             why = "the source is a subdirectory of a versioned directory; mirror that directory to include them"
             self._result.omitted_versions = why
-        known = None
+        origin = None
         with suppress(errors.NotFound):
-            known = target.history().origin
-        if known is None or known.is_promoted:
+            origin = target.history().origin
+        if origin is None or origin.is_promoted:
             guards.check_versioned(target)
-        if known is None:
+        if origin is None:
             guards.check_not_nested(target)
             target.client.make_directory(target.directory, parents=True, attributes=NewAttributes(drops_xattrs=True))
             if not force:
                 guards.check_related(source, newest.status.name, target)
-        self._overridden = known.serial if known is not None and force else 0
+        elif force:
+            self._forced_serial = origin.serial
 
     def run(self, *, verify: bool) -> PullResult:
-        result = self._result
-        source, unverified = self._pull(), dict[str, errors.DfsError]()
+        source_history = self._pull()
+        unverified: dict[str, errors.DfsError] = {}
         try:
             if verify or self._is_suspect:
-                source, unverified = self._verify_and_repair(source)
+                source_history, unverified = self._verify_and_repair(source_history)
         except errors.Fenced:
             raise
         except errors.DfsError:
             with suppress(errors.DfsError):
-                self._apply_settings(source)  # or a repair that keeps failing would stop retention
+                self._apply_settings(source_history)  # or a repair that keeps failing would stop retention
             raise
-        self._apply_settings(source)
-        for path, error in self._omissions.errors.items():
+        self._apply_settings(source_history)
+        self._raise_if_incomplete(unverified)
+        return self._result
+
+    def _raise_if_incomplete(self, unverified: Mapping[str, errors.DfsError]) -> None:
+        """Report the entries that could not be pulled or verified, and raise the first error."""
+        omitted = self._omissions.errors
+        for path, error in omitted.items():
             self._events.omitted(m.reported_path(path), error.message)
-        failed = set(map(m.reported_path, self._omissions.errors))
-        copied = sum(failed.isdisjoint(prefixes(path)) for path in result.differences)
-        repaired = f"; {copied} differed at the target, and were copied again" if copied else ""
-        if self._omissions.errors:
-            raise summary(self._omissions.errors, "pull", f"snapshot {result.snapshot!r} has everything else{repaired}")
+        omitted_paths = set(map(m.reported_path, omitted))
+        repaired_count = sum(omitted_paths.isdisjoint(prefixes(path)) for path in self._result.differences)
+        repairs = f"; {repaired_count} differed at the target, and were copied again" if repaired_count else ""
+        if omitted:
+            outcome = f"snapshot {self._result.snapshot!r} has everything else{repairs}"
+            raise summary(omitted, verb="pull", outcome=outcome)
         if unverified:
-            raise summary(unverified, "verify", f"all other entries were compared{repaired}")
-        return result
+            raise summary(unverified, verb="verify", outcome=f"all other entries were compared{repairs}")
 
-    def _verify_and_repair(self, source: History) -> tuple[History, dict[str, errors.DfsError]]:
-        """Return the source's latest snapshots, and the files that it cannot read."""
-        result, target = self._result, self._target
-        for _ in range(VERIFICATIONS_MAX):
-            self._events.verifying()
-            check = Verification(
-                self._source, result.source_snapshot, target, result.snapshot, self._reader, self._make_suspect
-            )
-            differing = frozenset(check.run(self._omissions))
-            result.differences = tuple(sorted(differing.union(result.differences)))
-            if not (differing or self._is_suspect):
-                return source, check.unreadable
-            skipped = frozenset([*check.unreadable, *self._omissions.errors] if self._was_suspect else ())
-            try:
-                return self._pull(_Damage(result.snapshot, differing, skipped)), check.unreadable
-            except OutdatedError:
-                source = self._pull()
-        advice = "stop the other pulls, and the clients that write to it"
-        raise errors.Conflict(f"{shown(target.directory)} keeps changing during its repair; {advice}")
-
-    def _make_suspect(self) -> None:
-        target = self._target
-        target.core.change(lambda call: m.SetMirror(call, target.directory, is_suspect=True), m.ListMirrorsReply)
+    # --- the snapshots of both sides
 
     def _source_history(self) -> History:
-        history, directory = self._source.history(), self._source.directory
+        """Return the source's snapshots. Raise `NotFound` if none can be pulled."""
+        history = self._source.history()
         if not history.complete():
+            directory = self._source.directory
             raise errors.NotFound(
                 f"the source {shown(directory)} has no snapshots; schedule them in the source cluster: "
                 f"dfs snapshot schedule set {shell_quote(directory)} --every 5m --keep 12 --hourly 24 --daily 7"
@@ -247,114 +272,217 @@ class _Puller:
         return history
 
     def _target_history(self) -> History:
-        history, directory = self._target.history(), shown(self._target.directory)
-        known = history.origin
-        if known is not None and known.serial != self._overridden:
-            if known.is_promoted:
-                raise errors.Fenced(f"{directory} was promoted; to make it a mirror again, pull once with --force")
-            if known.source != self._name:
-                raise errors.Fenced(
-                    f"{directory} mirrors {shown(known.source)}; to change its source, pull once with --force"
-                )
+        """Return the target's snapshots. Raise `Fenced` if a pull needs `force`."""
+        history = self._target.history()
+        origin = history.origin
+        if origin is None or origin.serial == self._forced_serial:
+            return history
+        directory = shown(self._target.directory)
+        if origin.is_promoted:
+            raise errors.Fenced(f"{directory} was promoted; to make it a mirror again, pull once with --force")
+        if origin.source != self._source_name:
+            raise errors.Fenced(
+                f"{directory} mirrors {shown(origin.source)}; to change its source, pull once with --force"
+            )
         return history
 
-    def _pull(self, damaged: _Damage | None = None) -> History:
-        """Pull the newest snapshot, after any stages. Return the source's snapshots."""
-        result, uses_base, staged = self._result, not damaged, set[str]()
-        verified = damaged.snapshot if damaged else ""  # until the damage is marked
-        for number in count():
-            theirs, ours = self._source_history(), self._target_history()
-            if verified and (ours.latest is None or ours.latest.status.name != verified):
-                raise OutdatedError
-            self._was_suspect = self._is_suspect = ours.is_suspect
-            self._keep_lost(theirs, ours)
-            stages = [] if damaged or len(staged) >= STAGES_MAX else ours.stages(theirs)
-            newest = theirs.complete()[-1]
-            wanted = next((it for it in stages if it.snapshot_id not in staged), newest)
-            result.source_snapshot = wanted.status.name
+    def _keep_lost(self, source_history: History, target_history: History) -> None:
+        """Keep what the source has lost since it was pulled, before a pull deletes it and retention forgets it."""
+        for snapshot in target_history.unconfirmed(source_history):
+            position = snapshot.notes.position
+            if position is None or not self._source.has_lost(position):
+                continue
+            if target_history.count(m.LOST_AT_SOURCE) >= SAVED_MAX:
+                raise errors.LimitExceeded(
+                    f"the source has lost changes again, and {SAVED_MAX} snapshots keep earlier ones; remove some: "
+                    f"dfs snapshot ls {shell_quote(self._target.directory)}"
+                )
+            self._keep(snapshot.status.name)
+
+    def _keep(self, name: str) -> None:
+        """Copy a pulled snapshot to one that never expires."""
+        target = self._target
+        new_name = target.history().free_name(name_for_now(m.LOST_AT_SOURCE))
+        target.core.change(lambda call: m.KeepPulled(call, target.directory, name, new_name), m.SnapshotReply)
+        self._result.kept += (new_name,)
+        self._events.kept(new_name)
+
+    def _apply_settings(self, source_history: History) -> None:
+        """Store the caller's settings, and remove the snapshots that have expired."""
+        target = self._target
+        history = self._target_history()
+        retention, max_age_s = self._settings.merged_with(history.origin)
+        target.store_settings(history.origin, retention, max_age_s)
+        self._result.newer = history.newer_than(self._result.snapshot)
+        for name in history.expired(retention, source_history):
+            if name != self._result.snapshot:
+                with suppress(errors.NotFound):
+                    target.client.snapshots.remove(target.directory, name)
+                    self._result.removed += (name,)
+
+    # --- attempts
+
+    def _pull(self, damage: _Damage | None = None) -> History:
+        """Pull the newest snapshot, after any stages. Return the source's snapshots.
+
+        With `damage`, this is a repair. It raises `OutdatedError` if the mirror has changed since its verification.
+        """
+        series = _Series(damage=damage, verified="" if damage is None else damage.snapshot, uses_base=damage is None)
+        while True:
+            source_history = self._source_history()
+            target_history = self._target_history()
+            _require_verified_state(series, target_history)
+            self._was_suspect = target_history.is_suspect
+            self._is_suspect = target_history.is_suspect
+            self._keep_lost(source_history, target_history)
+
+            stage = _next_stage(series, source_history, target_history)
+            wanted = stage or source_history.complete()[-1]
+            self._result.source_snapshot = wanted.status.name
             self._omissions = Omissions()
-            if not damaged and wanted is newest and (copy := self._current_copy(ours, wanted)) is not None:
-                result.snapshot = copy.status.name
-                self._omissions.inherit(wanted.notes)
-                break
-            attempt = Attempt(
-                source=self._source,
-                target=self._target,
-                reader=self._reader,
-                history=ours,
-                wanted=wanted,
-                base=ours.base(theirs) if uses_base else None,
-                damaged=damaged,
-                position=theirs.position and replace(theirs.position, snapshot_ms=wanted.status.created_ms),
-                omissions=self._omissions,
-                on_saved=self._report_saved,
-            )
+            if damage is None and stage is None and self._use_current_copy(target_history, wanted):
+                return source_history
+
+            attempt = self._new_attempt(series, wanted, source_history, target_history)
+            series.attempt_count += 1
             try:
                 self._run(attempt)
             except errors.DfsError as error:
-                verified = "" if attempt.has_marked else verified
-                may_repeat = number + 1 < ATTEMPTS_MAX and len(result.saved) < SAVED_PER_PULL_MAX
-                if may_repeat and isinstance(error, _OVERTAKEN):
-                    if m.MODIFIED_LOCALLY in error.details or not attempt.has_snapshots():
-                        continue
-                    if attempt.base is not None:
-                        log.warning("pull_base_rejected", directory=self._target.directory, reason=error.message)
-                        uses_base = False
-                        continue
-                if wanted is newest or not _concerns_snapshot(error):
+                if self._prepare_repetition(series, attempt, error):
+                    continue
+                if stage is None or not _concerns_snapshot(error):
                     raise
                 log.warning("pull_stage_failed", snapshot=wanted.status.name, reason=error.message)
-            if wanted is newest:
-                break
-            staged.add(wanted.snapshot_id)
-        return theirs
+            if stage is None:
+                return source_history
+            series.tried_stages.add(stage.snapshot_id)
 
-    def _current_copy(self, ours: History, wanted: m.IdentifiedSnapshot) -> m.IdentifiedSnapshot | None:
-        """A copy that was stored before feature level 6 lacks the old versions, and is pulled again."""
-        copy = ours.current_copy(wanted, self._name)
-        lacks_versions = copy is not None and copy.status.file_count < wanted.status.file_count
-        return None if lacks_versions else copy
+    def _use_current_copy(self, target_history: History, wanted: m.IdentifiedSnapshot) -> bool:
+        """Make the target's copy of a snapshot the result, if that leaves nothing to do. Return whether it does."""
+        copy = target_history.current_copy(wanted, self._source_name)
+        if copy is None:
+            return False
+        if copy.status.file_count < wanted.status.file_count:
+            return False  # it was stored before feature level 6, and lacks the old versions
+        self._result.snapshot = copy.status.name
+        self._omissions.inherit(wanted.notes)
+        return True
 
-    def _keep_lost(self, theirs: History, ours: History) -> None:
-        """Keep what the source has lost since it was pulled, before a pull deletes it and retention forgets it."""
-        target = self._target
-        for snapshot in ours.unconfirmed(theirs):
-            if (position := snapshot.notes.position) is None or not self._source.has_lost(position):
-                continue
-            if ours.count(m.LOST_AT_SOURCE) >= SAVED_MAX:
-                raise errors.LimitExceeded(
-                    f"the source has lost changes again, and {SAVED_MAX} snapshots keep earlier ones; remove some: "
-                    f"dfs snapshot ls {shell_quote(target.directory)}"
-                )
-            names = snapshot.status.name, target.history().free_name(name_for_now(m.LOST_AT_SOURCE))
-            target.core.change(partial(_keep_request, target.directory, *names), m.SnapshotReply)
-            self._result.kept += (names[1],)
-            self._events.kept(names[1])
+    def _new_attempt(
+        self, series: _Series, wanted: m.IdentifiedSnapshot, source_history: History, target_history: History
+    ) -> Attempt:
+        position = source_history.position
+        if position is not None:
+            position = replace(position, snapshot_ms=wanted.status.created_ms)
+        return Attempt(
+            source=self._source,
+            target=self._target,
+            reader=self._reader,
+            history=target_history,
+            wanted=wanted,
+            base=target_history.base(source_history) if series.uses_base else None,
+            damaged=series.damage,
+            position=position,
+            omissions=self._omissions,
+            on_saved=self._report_saved,
+        )
 
     def _run(self, attempt: Attempt) -> None:
-        result, wanted, received_size = self._result, attempt.wanted, self._reader.received_size
-        settings = self._settings.over(attempt.history.origin)
-        origin = m.Origin(self._name, wanted.snapshot_id, taken_ms(wanted), *settings)
+        """Run an attempt, and add its work to the result even if it fails."""
+        result = self._result
+        wanted = attempt.wanted
+        received_before = self._reader.received_size
+        retention, max_age_s = self._settings.merged_with(attempt.history.origin)
+        origin = m.Origin(
+            source=self._source_name,
+            snapshot_id=wanted.snapshot_id,
+            taken_ms=taken_ms(wanted),
+            retention=retention,
+            max_age_s=max_age_s,
+        )
         result.base = "" if attempt.base is None else attempt.base.source.status.name
-        self._events.started(wanted.status, result.base, attempt.history.latest is None and attempt.base is None)
+        is_first = attempt.history.latest is None and attempt.base is None
+        self._events.started(wanted.status, result.base, is_first)
         try:
-            result.snapshot, result.is_new = attempt.run(origin), True
-            self._is_suspect |= attempt.has_damage
+            result.snapshot = attempt.run(origin)
+            result.is_new = True
+            if attempt.has_damage:
+                self._is_suspect = True
         finally:
             result.change_count += attempt.change_count
-            result.received_size += self._reader.received_size - received_size
+            result.received_size += self._reader.received_size - received_before
+
+    def _prepare_repetition(self, series: _Series, attempt: Attempt, error: errors.DfsError) -> bool:
+        """Update a series after an attempt has failed, and return whether another attempt can avoid the error."""
+        if attempt.has_marked:
+            series.verified = ""
+        if series.attempt_count >= ATTEMPTS_MAX or len(self._result.saved) >= SAVED_PER_PULL_MAX:
+            return False
+        if not isinstance(error, _OVERTAKEN):
+            return False
+        if m.MODIFIED_LOCALLY in error.details or not attempt.has_snapshots():
+            return True
+        if attempt.base is None:
+            return False
+        # Nothing has overtaken the attempt, so the two copies of the base may differ.
+        log.warning("pull_base_rejected", directory=self._target.directory, reason=error.message)
+        series.uses_base = False
+        return True
 
     def _report_saved(self, name: str) -> None:
         self._result.saved += (name,)
         self._events.saved(name)
 
-    def _apply_settings(self, source: History) -> None:
-        target, history = self._target, self._target_history()
-        retention, max_age_s = self._settings.over(history.origin)
-        target.store_settings(history.origin, retention, max_age_s)
-        self._result.newer = history.newer_than(self._result.snapshot)
-        for name in history.expired(retention, source):
-            if name != self._result.snapshot:
-                with suppress(errors.NotFound):
-                    target.client.snapshots.remove(target.directory, name)
-                    self._result.removed += (name,)
+    # --- verification
+
+    def _verify_and_repair(self, source_history: History) -> tuple[History, dict[str, errors.DfsError]]:
+        """Verify the pulled snapshot, and repair it if it differs or the mirror is suspect.
+
+        Return the source's latest snapshots, and the files that it cannot read.
+        """
+        result = self._result
+        for _ in range(VERIFICATIONS_MAX):
+            self._events.verifying()
+            verification = Verification(
+                source=self._source,
+                original=result.source_snapshot,
+                target=self._target,
+                copy=result.snapshot,
+                reader=self._reader,
+                on_damage=self._make_suspect,
+            )
+            differing = frozenset(verification.run(self._omissions))
+            result.differences = tuple(sorted(differing.union(result.differences)))
+            if not differing and not self._is_suspect:
+                return source_history, verification.unreadable
+            unverified = [*verification.unreadable, *self._omissions.errors] if self._was_suspect else []
+            damage = _Damage(result.snapshot, differing, frozenset(unverified))
+            try:
+                return self._pull(damage), verification.unreadable
+            except OutdatedError:
+                source_history = self._pull()
+        advice = "stop the other pulls, and the clients that write to it"
+        raise errors.Conflict(f"{shown(self._target.directory)} keeps changing during its repair; {advice}")
+
+    def _make_suspect(self) -> None:
+        target = self._target
+        target.core.change(lambda call: m.SetMirror(call, target.directory, is_suspect=True), m.ListMirrorsReply)
+
+
+def _require_verified_state(series: _Series, target_history: History) -> None:
+    """Raise `OutdatedError` if another pull has changed the mirror between a verification and its repair."""
+    if not series.verified:
+        return
+    latest = target_history.latest
+    if latest is None or latest.status.name != series.verified:
+        raise OutdatedError
+
+
+def _next_stage(series: _Series, source_history: History, target_history: History) -> m.IdentifiedSnapshot | None:
+    """Return the stage to pull next, or None if it is the turn of the newest snapshot. A repair has no stages."""
+    if series.damage is not None or len(series.tried_stages) >= STAGES_MAX:
+        return None
+    for stage in target_history.stages(source_history):
+        if stage.snapshot_id not in series.tried_stages:
+            return stage
+    return None

@@ -24,15 +24,17 @@ SLICE_SIZE_MIN: Final = 256 * 1024  # a read transfers whole blocks, so smaller 
 
 
 class SourceReader:
-    """Thread-safe. `rate` is the bandwidth limit of `core` in bytes per second, or 0. A slice then takes a second.
+    """Reads in *slices*, the amounts that are requested together and then counted. Thread-safe.
 
     Every read checks the revision of its file, because a snapshot can be replaced by another of the same name.
     """
 
     def __init__(self, core: Core, rate: int, progress: Callable[[int], None]) -> None:
-        self._core, self._progress = core, progress
-        self._lock = threading.Lock()
-        self.slice_size = min(SLICE_SIZE_MAX, max(SLICE_SIZE_MIN, rate - rate % BLOCK_SIZE)) if rate else SLICE_SIZE_MAX
+        """`rate` is the bandwidth limit of `core` in bytes per second, or 0. `progress` gets the size of each slice."""
+        self._core = core
+        self._progress = progress
+        self._lock = threading.Lock()  # for `received_size` and `progress`
+        self.slice_size = _slice_size(rate)
         self.received_size = 0
         self._has_lost_chunks = False  # after one timeout, chunks without a live replica fail at once
 
@@ -43,52 +45,55 @@ class SourceReader:
             page = self._core.ask(m.LocateFiles(tuple(batch)), m.LocateManyReply)
             for file in page.files:
                 _require_revision(file.path, files[file.path], file.version, file.size)
-            lost = set(without_replicas(page)) if self._has_lost_chunks else ()
-            return replace(
-                page, files=tuple(replace(it, is_partial=True) if it.path in lost else it for it in page.files)
-            )
+            return _with_lost_files_alone(page) if self._has_lost_chunks else page
 
         def read_alone(path: str) -> bytes:
-            with self._reading(path, files[path], [range(files[path].size)]) as file:
+            status = files[path]
+            with self._reading(path, status, [range(status.size)]) as file:
                 return file.read_at(0, file.size)
 
         for group in self._slices(files, lambda path: files[path].size, cancellation):
-            yield from (content for _, content in ManyReader(self._core.reader, locate, read_alone).run(group))
+            for _, content in ManyReader(self._core.reader, locate, read_alone).run(group):
+                yield content
 
     def read_ranges(
         self, path: str, status: FileStatus, ranges: Sequence[range], cancellation: Cancellation
     ) -> Iterator[bytes]:
         """Yield the bytes of the ranges in order."""
-        size = self.slice_size
-        pieces = (whole[start : start + size] for whole in ranges for start in range(0, len(whole), size))
+        pieces = cut(ranges, self.slice_size)
         with self._reading(path, status, ranges) as file:
             for group in self._slices(pieces, len, cancellation):
                 yield from file.read_ranges([(piece.start, len(piece)) for piece in group])
 
     @contextmanager
     def _reading(self, path: str, status: FileStatus, ranges: Sequence[range]) -> Iterator[DfsFile]:
-        """Raise `ChunkNotFound` if the source has lost the servers of a chunk, as opposed to a failure of the link."""
+        """Open a file for reading some ranges, and tell a lost chunk from a failure of the link.
+
+        Both appear as a network error. If the source's masters know no live replica, raise `ChunkNotFound` instead.
+        """
         try:
             with self.open(path, status, ranges[0]) as file:
                 if self._has_lost_chunks:
                     self._require_replicas(path, file, ranges)
                 yield file
         except (ConnectionFailed, DeadlineExceeded, ChunkNotFound) as error:
-            if "handle" in error.details:
+            if "handle" in error.details:  # the request was for a chunk
                 with self.open(path, status, ranges[0]) as file:
                     self._require_replicas(path, file, ranges)
             raise
 
     def _require_replicas(self, path: str, file: DfsFile, ranges: Sequence[range]) -> None:
-        for located, _ in (piece for whole in ranges for piece in by_extent(file, whole)):
-            if any(located.extent.handle) and not (
-                located.extent.content or any(it.is_alive for it in located.replicas)
-            ):
-                self._has_lost_chunks = True
-                raise ChunkNotFound(f"a chunk of {shown(path)} has no live replica; run `dfs fsck` at the source")
+        for whole in ranges:
+            for located, _ in by_extent(file, whole):
+                if _is_unavailable(located):
+                    self._has_lost_chunks = True
+                    raise ChunkNotFound(f"a chunk of {shown(path)} has no live replica; run `dfs fsck` at the source")
 
     def open(self, path: str, status: FileStatus, wanted: range) -> DfsFile:
-        """Locate only `wanted`, because the reply would include the inline data of unchanged extents."""
+        """Open a file, and raise `Conflict` unless it has the revision in `status`.
+
+        Only the range `wanted` is located, because the reply would include the inline data of unchanged extents.
+        """
         file = self._core.download.open(path, wanted)
         try:
             _require_revision(path, status, file.version, file.size)
@@ -110,6 +115,32 @@ class SourceReader:
                 self._progress(size)
 
 
+def _slice_size(rate: int) -> int:
+    """Return the size of a slice: under a bandwidth limit, the whole blocks that take about one second."""
+    if not rate:
+        return SLICE_SIZE_MAX
+    size = rate - rate % BLOCK_SIZE
+    return min(SLICE_SIZE_MAX, max(SLICE_SIZE_MIN, size))
+
+
+def cut(ranges: Iterable[range], size_max: int) -> Iterator[range]:
+    """Divide each range into pieces of `size_max` bytes and a rest."""
+    for whole in ranges:
+        for start in range(0, len(whole), size_max):
+            yield whole[start : start + size_max]
+
+
+def is_hole(located: Located) -> bool:
+    return not any(located.extent.handle)
+
+
+def _is_unavailable(located: Located) -> bool:
+    """Return whether an extent needs a chunk server, and none with its chunk is alive."""
+    if is_hole(located) or located.extent.content:
+        return False
+    return not any(replica.is_alive for replica in located.replicas)
+
+
 def by_extent(file: DfsFile, whole: range) -> Iterator[tuple[Located, range]]:
     """Divide a range of a file among its extents."""
     offset = whole.start
@@ -124,10 +155,21 @@ def without_replicas(page: m.LocateManyReply) -> Iterator[str]:
 
     For an erasure-coded chunk without a live replica, the leader lists the servers that can decode it, if any can.
     """
-    held = [bool(it.content) or any(page.servers[n].is_alive for n in it.replicas) for it in page.chunks]
-    return (file.path for file in page.files if not all(held[it.chunk] for it in file.extents))
+    is_available = [
+        bool(chunk.content) or any(page.servers[index].is_alive for index in chunk.replicas) for chunk in page.chunks
+    ]
+    for file in page.files:
+        if not all(is_available[extent.chunk] for extent in file.extents):
+            yield file.path
+
+
+def _with_lost_files_alone(page: m.LocateManyReply) -> m.LocateManyReply:
+    """Mark the files without a live replica as partial, so that `ManyReader` reads them alone, which fails at once."""
+    lost = set(without_replicas(page))
+    files = [replace(file, is_partial=True) if file.path in lost else file for file in page.files]
+    return replace(page, files=tuple(files))
 
 
 def _require_revision(path: str, expected: FileStatus, revision: int, size: int) -> None:
-    if (revision, size) != (expected.version, expected.size):
+    if revision != expected.version or size != expected.size:
         raise Conflict(f"{shown(path)} was replaced during the pull")

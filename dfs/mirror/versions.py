@@ -1,111 +1,175 @@
 """Let old file versions share the bytes that the target already has, as they do at the source. Pure.
 
-An old version has a new inode, so rename detection misses it, but it has the content ID of the file that it was. Its
-write waits until the current files have arrived, and then takes a donor from the entries that the pull has changed.
-A restored file has a new content ID too, but the size and the mtime of the old version that it was copied from.
+A versioned directory keeps the old versions of its files in a hidden subdirectory, its *history*. A pull copies the
+histories as files. Applying the versioning rule at the target instead would miss the versions between two snapshots,
+and assign other IDs. This module finds donors (dfs.mirror.steps) for two kinds of files that would be sent again:
 
-A pull copies the histories as files. Applying the versioning rule at the target instead would miss the versions between
-two snapshots, and assign other IDs.
+- An old version has a new inode, so rename detection misses it, but it has the content ID of the file that it was. Its
+  write waits until the current files have arrived, and then takes a donor from the entries that the pull has changed.
+- A restored file has a new content ID too, but the size and the mtime of the old version that it was copied from.
 """
 
 from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from dfs.client.diff.trees import Differ, Located, by_path, child
 from dfs.errors import NotADirectory, NotFound
 from dfs.mirror.items import WHOLE_SIZE_MAX
-from dfs.mirror.plan import Planner, Step, Write
+from dfs.mirror.plan import Planner
+from dfs.mirror.steps import Step, Write
 from dfs.net import messages as m
 from dfs.net.stamps import HISTORY, VERSION_INFIX, public_path
 
 DEFERRED_MAX = 100_000  # writes in memory, about 1 KiB each; each such group repeats the comparison
 
-_Content = tuple[int, int, int]  # the content ID, size and mtime
-_Found = tuple[Located, bool]  # a file, and whether it is in the base
+
+class _Content(NamedTuple):
+    """Files that agree in these have the same bytes."""
+
+    content_id: int
+    size: int
+    mtime_ns: int
+
+
+class _ChangedFile(NamedTuple):
+    """A file at a path that has changed since the base: either the one in the base, or the one that is there now."""
+
+    path: str
+    entry: m.DiffEntry
+    is_in_base: bool
 
 
 @dataclass(frozen=True, slots=True)
 class VersionSharing:
-    """Reorders the steps of `planner`. `omitted` has the paths whose steps have failed so far."""
+    """Reorders the steps of `planner`, and adds donors to them."""
 
     planner: Planner
-    omitted: Container[str]
+    omitted: Container[str]  # the paths whose steps have failed so far
     roots: Sequence[str]  # the versioned directories of the target, as prefixes of the paths in them
 
     def rounds(self) -> Iterator[Iterable[Step]]:
         """Yield the steps in groups. Each must be committed before the next is requested."""
         steps = map(self._with_restored_version, self.planner.steps())
         while True:
-            deferred: list[Write] = []
-            yield _deferring(steps, deferred)
+            deferred: list[Write] = []  # filled while the caller consumes the next group
+            yield _defer_old_versions(steps, deferred)
             if deferred:
-                yield from self._shared(deferred)
+                yield from self._rounds_of_old_versions(deferred)
             if len(deferred) < DEFERRED_MAX:
                 return
 
+    # --- restored files
+
     def _with_restored_version(self, step: Step) -> Step:
         """Let a file that seems to be restored send only its difference from that version in the base."""
-        if not isinstance(step, Write) or not step.needs_data or HISTORY in step.path:
+        if not isinstance(step, Write) or not self._may_be_restored(step):
             return step
-        planner, status = self.planner, step.entry.status
-        root = next((it for it in self.roots if step.path.startswith(it)), None)
-        if root is None or status.size <= WHOLE_SIZE_MAX or not planner.base_name or status.mtime_us >= planner.base_us:
+        version = self._find_restored_version(step)
+        if version is None:
             return step
-        if step.earlier is not None and _is_lookalike(step.earlier.entry, step.entry):
-            return step
-        history = f"{root}{HISTORY}/{step.path.removeprefix(root)}"
-        at_target = {it.entry.content_id: it.path for it in _lookalikes(planner.target, history, step.entry)}
-        for version in _lookalikes(planner.source, history, step.entry) if at_target else ():
-            if at_target.get(version.entry.content_id) == version.path:
-                return step._replace(donor=f"{planner.base_name}/{version.path}", earlier=version)
-        return step
+        return step._replace(donor=f"{self.planner.base_name}/{version.path}", earlier=version)
 
-    def _shared(self, writes: Sequence[Write]) -> Iterator[Iterable[Step]]:
-        """Store each content once, and then the other versions that have it."""
-        relatives: defaultdict[str, list[_Found]] = defaultdict(list)  # the source's files at the original paths
-        originals = {_original(write) for write in writes}
-        for file, is_in_base in self._changed_files(self.planner.source):
-            if file.path in originals:
-                relatives[file.path].append((file, is_in_base))
-        firsts = {_content(write.entry): write for write in reversed(writes)}
-        wanted = {*firsts, *(_content(file.entry) for found in relatives.values() for file, _ in found)}
-        donors = self._donors(wanted, replaced={write.path for write in writes})
-        for is_first in True, False:
-            chosen = (write for write in writes if (firsts[_content(write.entry)] is write) == is_first)
-            yield (_with_donor(write, donors, relatives[_original(write)]) for write in chosen)
-            donors |= {key: f"{m.PULL_PROGRESS}/{it.path}" for key, it in firsts.items() if it.path not in self.omitted}
+    def _may_be_restored(self, write: Write) -> bool:
+        """Return whether it is worth searching the history for the version that a current file was restored from."""
+        status = write.entry.status
+        if not write.needs_data or HISTORY in write.path or status.size <= WHOLE_SIZE_MAX:
+            return False
+        if not self.planner.base_name or status.mtime_us >= self.planner.base_us:
+            return False  # no version in the base can have this mtime
+        has_good_donor = write.earlier is not None and _is_lookalike(write.earlier.entry, write.entry)
+        return not has_good_donor
 
-    def _donors(self, wanted: Container[_Content], replaced: Container[str]) -> dict[_Content, str]:
-        planner = self.planner
-        return {
-            _content(entry): f"{planner.base_name if is_in_base else m.PULL_PROGRESS}/{path}"
-            for (path, entry), is_in_base in self._changed_files(planner.target)
-            if _content(entry) in wanted and (is_in_base or path not in replaced) and path not in planner.damaged
-        }
+    def _find_restored_version(self, write: Write) -> Located | None:
+        """Return an old version that looks like a file, and that the base has at the same path in both clusters."""
+        root = next((root for root in self.roots if write.path.startswith(root)), None)
+        if root is None:
+            return None
+        history = f"{root}{HISTORY}/{write.path.removeprefix(root)}"
+        at_target = _lookalikes(self.planner.target, history, write.entry)
+        target_paths = {version.entry.content_id: version.path for version in at_target}
+        if not target_paths:
+            return None
+        for version in _lookalikes(self.planner.source, history, write.entry):
+            if target_paths.get(version.entry.content_id) == version.path:
+                return version
+        return None
 
-    def _changed_files(self, differ: Differ) -> Iterator[_Found]:
-        for path, old, new in by_path(differ, ("" if self.planner.base_name else None, "")):
-            yield from ((Located(path, it), it is old) for it in (new, old) if it and it.status.extent_count)
+    # --- old versions
+
+    def _rounds_of_old_versions(self, writes: Sequence[Write]) -> Iterator[Iterable[Step]]:
+        """Yield a group that stores each content once, and then a group with the other versions that have it."""
+        relatives = self._relatives(writes)
+        first_writes: dict[_Content, Write] = {}
+        repeated_writes: list[Write] = []
+        for write in writes:
+            content = _content(write.entry)
+            if content in first_writes:
+                repeated_writes.append(write)
+            else:
+                first_writes[content] = write
+
+        useful_contents = set(first_writes)
+        for files in relatives.values():
+            useful_contents.update(_content(file.entry) for file in files)
+        donors = self._donors(useful_contents, replaced={write.path for write in writes})
+
+        yield (_with_donor(write, donors, relatives[_current_path(write)]) for write in first_writes.values())
+        for content, write in first_writes.items():
+            if write.path not in self.omitted:
+                donors[content] = f"{m.PULL_PROGRESS}/{write.path}"
+        yield (_with_donor(write, donors, relatives[_current_path(write)]) for write in repeated_writes)
+
+    def _relatives(self, writes: Sequence[Write]) -> defaultdict[str, list[_ChangedFile]]:
+        """Return the *relatives* of old versions, by path: the source's files at the names that they belong to."""
+        current_paths = {_current_path(write) for write in writes}
+        relatives: defaultdict[str, list[_ChangedFile]] = defaultdict(list)
+        for file in self._changed_files(self.planner.source):
+            if file.path in current_paths:
+                relatives[file.path].append(file)
+        return relatives
+
+    def _donors(self, contents: Container[_Content], replaced: Container[str]) -> dict[_Content, str]:
+        """Return a donor for each of `contents` that the target has. The present files at `replaced` cannot serve."""
+        donors = {}
+        for file in self._changed_files(self.planner.target):
+            content = _content(file.entry)
+            if content not in contents or file.path in self.planner.damaged:
+                continue
+            if file.is_in_base:
+                donors[content] = f"{self.planner.base_name}/{file.path}"
+            elif file.path not in replaced:
+                donors[content] = f"{m.PULL_PROGRESS}/{file.path}"
+        return donors
+
+    def _changed_files(self, differ: Differ) -> Iterator[_ChangedFile]:
+        """Yield the files with data at each path that one side has changed since the base."""
+        base_root = "" if self.planner.base_name else None
+        for path, old, new in by_path(differ, (base_root, "")):
+            if new is not None and new.status.extent_count:
+                yield _ChangedFile(path, new, is_in_base=False)
+            if old is not None and old.status.extent_count:
+                yield _ChangedFile(path, old, is_in_base=True)
 
 
 def _is_lookalike(old: m.DiffEntry, new: m.DiffEntry) -> bool:
-    return old.status.extent_count > 0 and (old.status.size, old.status.mtime_ns) == (
-        new.status.size,
-        new.status.mtime_ns,
-    )
+    """Return whether an old version has data, and the size and the mtime of a file."""
+    if not old.status.extent_count:
+        return False
+    return old.status.size == new.status.size and old.status.mtime_ns == new.status.mtime_ns
 
 
 def _lookalikes(differ: Differ, history: str, file: m.DiffEntry) -> Iterator[Located]:
     """Yield the old versions of one name in the base that have the size and the mtime of a file."""
     with suppress(NotFound, NotADirectory):
-        for found in differ([(history, None)]):
-            if (old := found.old) is not None and _is_lookalike(old, file):
-                yield Located(child(history, found.name), old)
+        for version in differ([(history, None)]):
+            if version.old is not None and _is_lookalike(version.old, file):
+                yield Located(child(history, version.name), version.old)
 
 
-def _deferring(steps: Iterator[Step], deferred: list[Write]) -> Iterator[Step]:
+def _defer_old_versions(steps: Iterator[Step], deferred: list[Write]) -> Iterator[Step]:
     """Yield steps, but collect the old versions that would need data, until there are `DEFERRED_MAX`."""
     for step in steps:
         if isinstance(step, Write) and HISTORY in step.path and step.needs_data:
@@ -116,19 +180,23 @@ def _deferring(steps: Iterator[Step], deferred: list[Write]) -> Iterator[Step]:
             yield step
 
 
-def _with_donor(write: Write, donors: Mapping[_Content, str], relatives: Iterable[_Found]) -> Write:
-    """Prefer a file with the same content. Otherwise only the difference from a relative is sent."""
+def _with_donor(write: Write, donors: Mapping[_Content, str], relatives: Iterable[_ChangedFile]) -> Write:
+    """Give a write a donor with the same content, or else a relative, so that only the difference from that is sent."""
     if donor := donors.get(_content(write.entry)):
-        return Write(write.path, write.entry, write.links, donor)
-    for file, is_in_base in sorted(relatives, key=lambda it: it[0].entry.content_id != write.entry.content_id):
-        if donor := donors.get(_content(file.entry)):
-            return write._replace(donor=donor, earlier=file, is_in_base=is_in_base)
+        return Write(write.path, write.entry, write.links, donor=donor)
+    same_id_first = sorted(relatives, key=lambda relative: relative.entry.content_id != write.entry.content_id)
+    for relative in same_id_first:
+        if donor := donors.get(_content(relative.entry)):
+            earlier = Located(relative.path, relative.entry)
+            return write._replace(donor=donor, earlier=earlier, is_in_base=relative.is_in_base)
     return write
 
 
 def _content(entry: m.DiffEntry) -> _Content:
-    return entry.content_id, entry.status.size, entry.status.mtime_ns
+    return _Content(entry.content_id, entry.status.size, entry.status.mtime_ns)
 
 
-def _original(write: Write) -> str:
-    return public_path(write.path).partition(VERSION_INFIX)[0]
+def _current_path(write: Write) -> str:
+    """Return the path of the file of which a write stores an old version."""
+    path, _, _ = public_path(write.path).partition(VERSION_INFIX)
+    return path
