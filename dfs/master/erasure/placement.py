@@ -1,4 +1,9 @@
-"""Choose the homes of a new erasure group among a copyset, so that few data members are copied. Pure."""
+"""Choose the homes of a new erasure group, so that few of its data members must be copied. Pure.
+
+The *home* of a member is the server that keeps its only replica. The homes of a group differ, and a failure domain may
+have only a limited number of them. They are taken from one copyset if possible (dfs.master.healing.copysets), and
+otherwise from all servers. A data member stays on one of its replicas if the limits allow that.
+"""
 
 from collections import Counter
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Sequence
@@ -17,12 +22,13 @@ TRIES_MAX: Final = 200  # assignments of data members to their replicas; the fir
 SETS_TRIED_MAX: Final = 8  # copysets, before any servers are used
 FREED_SHARE_MIN: Final = 0.75  # of a chunk that is written into a disk reserve, which the job must free on that server
 
+_Homes = list[ServerId | None]  # by member; None for one that has no home yet
+
 
 class Placement:
-    """Places the groups of one job on `servers`. `involved` are its data chunks and the members of replaced groups.
+    """Places the groups of one job, and keeps account of the space that the job uses and frees on each server.
 
     A full server takes a chunk only if the job frees about as much there, so that its disk reserve is not used up.
-    The servers in `waiting` do not even then. The copysets are made of `staying`, which includes those that are down.
     """
 
     def __init__(
@@ -32,104 +38,161 @@ class Placement:
         involved: Iterable[ChunkView],
         rand: Callable[[], float],
         staying: Iterable[ServerSnapshot] = (),
-        waiting: Container[ServerId] = (),
+        awaiting_space: Container[ServerId] = (),
     ) -> None:
-        self._staying, self._waiting = tuple([(it.server_id, it.domain) for it in staying]), waiting
+        """Prepare to place groups on `servers`.
+
+        `involved` are the job's data chunks and the members of the groups that it replaces. The copysets are made of
+        `staying`, which includes servers that are down. The servers in `awaiting_space` take no chunk while they are
+        full, whatever the job frees there.
+        """
         self._servers = {server.server_id: server for server in servers}
-        self._domain_sizes, self._rand = domain_sizes, rand
-        self._written, self._freed = Counter[ServerId](), Counter[ServerId]()
+        self._domain_sizes = domain_sizes
+        self._rand = rand
+        self._staying = tuple([(server.server_id, server.domain) for server in staying])
+        self._awaiting_space = awaiting_space
+        self._written = Counter[ServerId]()  # the bytes of new replicas
+        self._freed = Counter[ServerId]()  # the bytes of the involved replicas, less those of the members placed there
         for chunk in involved:
-            self._freed.update(dict.fromkeys(chunk.servers, chunk.length))
+            for server_id in chunk.servers:
+                self._freed[server_id] += chunk.length
 
     def may_use_reserve(self, server_id: ServerId) -> bool:
-        """Whether the job has overfilled a server, or leaves it no fuller than it is."""
-        return self._written[server_id] > self._servers[server_id].room or self._freed[server_id] >= 0
+        """Return whether the job has overfilled a server, or leaves it no fuller than it is."""
+        return self._room_left(server_id) < 0 or self._freed[server_id] >= 0
 
     def homes(
         self, code: Code, data: Sequence[ChunkView], barred: Sequence[Container[ServerId]]
     ) -> tuple[ServerId, ...] | None:
-        """Return the homes of the data and parity members, or None. No data member is copied to one of its `barred`."""
-        domain_max = domain_limit(self._domain_sizes, code.parity_count, len(data) + code.parity_count)
-        lengths = [chunk.length for chunk in data]
-        lengths += [max(lengths)] * code.parity_count
-        for servers in (*self._copysets(code, data, max(lengths)), self._servers):
-            if (homes := self._among(servers, data, lengths, barred, domain_max)) is not None:
-                for index, (home, length) in enumerate(zip(homes, lengths, strict=True)):
-                    self._written[home] += 0 if index < len(data) and home in data[index].servers else length
-                    self._freed[home] -= length
+        """Return the homes of the data and parity members, or None. `data[i]` is not copied to any of `barred[i]`."""
+        domain_max = domain_limit(self._domain_sizes, code.parity_count, width=len(data) + code.parity_count)
+        parity_length = max([chunk.length for chunk in data])
+        lengths = [chunk.length for chunk in data] + [parity_length] * code.parity_count
+        choices: list[Collection[ServerId]] = [*self._best_copysets(code, data, parity_length), self._servers]
+        for server_ids in choices:
+            homes = self._homes_among(server_ids, data, lengths, barred=barred, domain_max=domain_max)
+            if homes is not None:
+                self._account(homes, data, lengths)
                 return homes
         return None
 
-    def _copysets(self, code: Code, data: Sequence[ChunkView], length: int) -> list[list[ServerId]]:
-        """Return the best sets of usable servers: those that have most of the data, and then those with more room."""
-        domain_max = domain_limit(self._domain_sizes, code.parity_count, code.width)
-        roomy = {server_id for server_id, it in self._servers.items() if it.room - self._written[server_id] >= length}
-        for servers in (self._staying, tuple([it for it in self._staying if it[0] in roomy])):
-            if found := [it for it in copysets(servers, code.width, domain_max) if it <= roomy]:
-                break
-        held = [sum([not it.isdisjoint(chunk.servers) for chunk in data]) for it in found]
-        most = max(held, default=0)
-        best = [it for it, count in zip(found, held, strict=True) if count == most]
-        best.sort(key=lambda servers: -min([self._servers[it].free for it in servers]) * self._rand())
-        return list(map(sorted, best[:SETS_TRIED_MAX]))
+    def _room_left(self, server_id: ServerId) -> int:
+        return self._servers[server_id].room - self._written[server_id]
 
-    def _among(
+    def _account(self, homes: Sequence[ServerId], data: Sequence[ChunkView], lengths: Sequence[int]) -> None:
+        for index, (home, length) in enumerate(zip(homes, lengths, strict=True)):
+            has_replica = index < len(data) and home in data[index].servers
+            if not has_replica:
+                self._written[home] += length
+            self._freed[home] -= length
+
+    # --- copysets
+
+    def _best_copysets(self, code: Code, data: Sequence[ChunkView], length: int) -> list[list[ServerId]]:
+        """Return the copysets that already hold the most data members. Those with more free space tend to be first."""
+
+        def held_count(copyset: frozenset[ServerId]) -> int:
+            return sum([not copyset.isdisjoint(chunk.servers) for chunk in data])
+
+        def weighted_free(copyset: frozenset[ServerId]) -> float:
+            return min([self._servers[server_id].free for server_id in copyset]) * self._rand()
+
+        candidates = self._copysets_with_room(code, length)
+        counts = [held_count(copyset) for copyset in candidates]
+        highest = max(counts, default=0)
+        best = [copyset for copyset, count in zip(candidates, counts, strict=True) if count == highest]
+        best.sort(key=weighted_free, reverse=True)
+        return [sorted(copyset) for copyset in best[:SETS_TRIED_MAX]]
+
+    def _copysets_with_room(self, code: Code, length: int) -> list[frozenset[ServerId]]:
+        """Return the copysets in which each server can take `length` bytes.
+
+        If the cluster's usual copysets include none, form others from only the servers that can.
+        """
+        domain_max = domain_limit(self._domain_sizes, code.parity_count, code.width)
+        with_room = {server_id for server_id in self._servers if self._room_left(server_id) >= length}
+        usual = [copyset for copyset in copysets(self._staying, code.width, domain_max) if copyset <= with_room]
+        if usual:
+            return usual
+        staying_with_room = [(server_id, domain) for server_id, domain in self._staying if server_id in with_room]
+        return copysets(tuple(staying_with_room), code.width, domain_max)
+
+    # --- the homes within one set of servers
+
+    def _homes_among(
         self,
-        servers: Collection[ServerId],
+        server_ids: Collection[ServerId],
         data: Sequence[ChunkView],
         lengths: Sequence[int],
+        *,
         barred: Sequence[Container[ServerId]],
         domain_max: int,
     ) -> tuple[ServerId, ...] | None:
-        homes: list[ServerId | None] = [
-            *self._in_place(servers, data, domain_max),
-            *[None] * (len(lengths) - len(data)),
-        ]
+        """Leave as many data members in place as possible, and then choose a server for each other member."""
+        homes = self._homes_in_place(server_ids, data, domain_max)
+        homes += [None] * (len(lengths) - len(data))
         for index, length in enumerate(lengths):
+            if homes[index] is not None:
+                continue
+            allowed = [server_id for server_id in server_ids if self._fits(server_id, homes, domain_max)]
+            if index < len(data):
+                allowed = [server_id for server_id in allowed if server_id not in barred[index]]
+            homes[index] = self._choose_new_home(allowed, homes, length)
             if homes[index] is None:
-                free = [it for it in servers if self._fits(it, homes, domain_max)]
-                allowed = [it for it in free if index >= len(data) or it not in barred[index]]
-                if (home := self._target(allowed, homes, length)) is None:
-                    return None
-                homes[index] = home
+                return None
         return tuple(filter(None, homes))
 
-    def _in_place(
-        self, among: Container[ServerId], data: Sequence[ChunkView], domain_max: int
-    ) -> list[ServerId | None]:
-        """Return a replica for as many chunks as possible: the present home, or else one on an emptier server."""
-        holders = []
-        for chunk in data:
-            servers = [self._servers[it] for it in chunk.servers if it in among]
-            ranked = [(it.server_id != chunk.home, -(it.free + 1) * self._rand(), it.server_id) for it in servers]
-            holders.append([server_id for _, _, server_id in sorted(ranked)])
+    def _homes_in_place(self, server_ids: Container[ServerId], data: Sequence[ChunkView], domain_max: int) -> _Homes:
+        """Return homes for as many chunks as possible among the servers that already have their replicas."""
+        holders = [self._ranked_holders(chunk, server_ids) for chunk in data]
 
-        def assignments(homes: list[ServerId | None]) -> Iterator[list[ServerId | None]]:
+        def completions(homes: _Homes) -> Iterator[_Homes]:
+            """Yield the ways to continue the homes of the first chunks, depth first."""
             if len(homes) == len(data):
                 yield homes
                 return
-            fitting: list[ServerId | None] = [it for it in holders[len(homes)] if self._fits(it, homes, domain_max)]
-            for home in fitting or [None]:
-                yield from assignments([*homes, home])
+            fitting = [server_id for server_id in holders[len(homes)] if self._fits(server_id, homes, domain_max)]
+            for server_id in fitting:
+                yield from completions([*homes, server_id])
+            if not fitting:
+                yield from completions([*homes, None])
 
-        best: list[ServerId | None] = [None] * len(data)
-        for homes in islice(assignments([]), TRIES_MAX):
-            best = min(best, homes, key=lambda it: it.count(None))
+        best: _Homes = [None] * len(data)
+        for homes in islice(completions([]), TRIES_MAX):
+            if homes.count(None) < best.count(None):
+                best = homes
             if None not in best:
                 break
         return best
 
-    def _domains(self, homes: Iterable[ServerId | None]) -> list[str]:
-        return [self._servers[home].domain for home in homes if home is not None]
+    def _ranked_holders(self, chunk: ChunkView, server_ids: Container[ServerId]) -> list[ServerId]:
+        """Return those of some servers that have a chunk. Its home is first, and emptier ones tend to be next."""
 
-    def _fits(self, server_id: ServerId, homes: Sequence[ServerId | None], domain_max: int) -> bool:
-        return server_id not in homes and self._domains(homes).count(self._servers[server_id].domain) < domain_max
+        def rank(server_id: ServerId) -> tuple[bool, float, ServerId]:
+            weighted_free = (self._servers[server_id].free + 1) * self._rand()
+            return server_id != chunk.home, -weighted_free, server_id
 
-    def _target(self, allowed: Sequence[ServerId], homes: Sequence[ServerId | None], length: int) -> ServerId | None:
-        servers = map(self._servers.__getitem__, allowed)
-        candidates = [it.candidate(self._written[it.server_id], 0) for it in servers]
+        return sorted([server_id for server_id in chunk.servers if server_id in server_ids], key=rank)
+
+    def _fits(self, server_id: ServerId, homes: _Homes, domain_max: int) -> bool:
+        """Return whether a server is not yet a home of the group, and its failure domain can have another."""
+        if server_id in homes:
+            return False
+        used_domains = [self._servers[home].domain for home in homes if home is not None]
+        return used_domains.count(self._servers[server_id].domain) < domain_max
+
+    def _choose_new_home(self, allowed: Sequence[ServerId], homes: _Homes, length: int) -> ServerId | None:
+        """Return a server with room for a new replica, or else the full one on which the job frees the most."""
+        candidates = [
+            self._servers[server_id].candidate(promised=self._written[server_id], load=0) for server_id in allowed
+        ]
         taken = Occupancy(self._servers[home] for home in homes if home is not None)
-        if (chosen := choose_server(candidates, taken, length, self._rand)) is not None:
+        chosen = choose_server(candidates, taken, length, self._rand)
+        if chosen is not None:
             return chosen
-        freeing = [it for it in allowed if self._freed[it] >= FREED_SHARE_MIN * length and it not in self._waiting]
-        return max(freeing, key=lambda it: self._freed[it], default=None)
+        freeing = [
+            server_id
+            for server_id in allowed
+            if self._freed[server_id] >= FREED_SHARE_MIN * length and server_id not in self._awaiting_space
+        ]
+        return max(freeing, key=lambda server_id: self._freed[server_id], default=None)
