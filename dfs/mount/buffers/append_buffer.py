@@ -23,7 +23,7 @@ ANY_THREAD: Final = -1  # the author of a write that an earlier daemon has recei
 
 
 class AppendBuffer:
-    """The caller of each method holds `lock`."""
+    """`lock` guards all fields."""
 
     def __init__(self, lock: threading.Lock) -> None:
         self.data = bytearray()
@@ -48,9 +48,12 @@ class AppendBuffer:
 
     def expect_rest(self, size: int, thread: int) -> None:
         """Record that the last request had `size` bytes. An unaligned buffer fills the first page only partly."""
-        earlier = self._write_size if self.is_continued_by(thread) else 0
+        assert self._write_ended.locked()
         if size > WRITE_SIZE_MAX - mmap.PAGESIZE:
-            self.thread, self._write_size, self._until_s = thread, earlier + size, time.monotonic() + PART_WAIT_S
+            earlier_size = self._write_size if self.is_continued_by(thread) else 0
+            self.thread = thread
+            self._write_size = earlier_size + size
+            self._until_s = time.monotonic() + PART_WAIT_S
         elif self.thread is not None:
             self._end_write()
 
@@ -60,13 +63,15 @@ class AppendBuffer:
             self._end_write()
 
     def _end_write(self) -> None:
-        self.thread, self._write_size = None, 0
+        self.thread = None
+        self._write_size = 0
         self._write_ended.notify_all()
 
     def await_whole(self) -> None:
         """Wait until the data ends with a complete write. The lock is released meanwhile."""
         while self.thread is not None:
-            if (left_s := self._until_s - time.monotonic()) > 0:
+            left_s = self._until_s - time.monotonic()
+            if left_s > 0:
                 self._write_ended.wait(left_s)
             else:
                 self._end_write()
@@ -76,6 +81,8 @@ class AppendBuffer:
         self.sending_size = 0
 
     def clear(self) -> None:
-        self.data, self.sending_size, self.record = bytearray(), 0, None
+        self.data = bytearray()
+        self.sending_size = 0
+        self.record = None
         if self.thread is not None:
             self._end_write()

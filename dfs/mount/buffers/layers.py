@@ -22,11 +22,12 @@ from dfs.mount.buffers.append_buffer import AppendBuffer
 from dfs.mount.buffers.authors import Author
 from dfs.mount.buffers.dirty_ranges import DirtyRanges
 from dfs.mount.buffers.memory import Memory
-from dfs.mount.status import with_mtime
+from dfs.mount.status import revision_of, with_mtime
 from dfs.net.parts import FileStatus, NewAttributes
 
 NOTHING_NEW: Final = NewAttributes()
 ONLY_CTIME: Final = NewAttributes(creator=(0, 0))  # can be queued; the masters ignore the creator of an existing file
+_SECOND_NS: Final = 1_000_000_000
 _NO_APPENDS: Final = AppendBuffer(threading.Lock())  # shared by the files that are only read, and never modified
 
 
@@ -46,7 +47,7 @@ def merged(old: NewAttributes, new: NewAttributes) -> NewAttributes:
 
 
 class Journal(Protocol):
-    """Records each change in the handover state. See `dfs.mount.handover.state.FileJournal`."""
+    """Records each change in the handover state. See `dfs.mount.handover.file_journal.FileJournal`."""
 
     def write(self, offset: int, data: memoryview, changes: DirtyRanges) -> None: ...
     def truncate(self, size: int, *, keeps_base: bool = False) -> None: ...
@@ -55,7 +56,7 @@ class Journal(Protocol):
 
 
 class Layers:
-    """`lock` guards all fields, and is never held during a call to the cluster. The caller of a method holds it."""
+    """`lock` guards all fields, and is never held during a call to the cluster."""
 
     journal: Journal  # from `prepare_changes` on
 
@@ -79,7 +80,8 @@ class Layers:
 
     def prepare_changes(self, journal: Journal) -> None:
         """Call this once, before the first change."""
-        self.journal, self.appended = journal, AppendBuffer(self.lock)
+        self.journal = journal
+        self.appended = AppendBuffer(self.lock)
 
     @property
     def size(self) -> int:
@@ -88,7 +90,18 @@ class Layers:
     @property
     def written(self) -> int:
         """The number of uncommitted bytes."""
-        return self.dirty.written + len(self.appended.data) + (0 if self.frozen is None else self.frozen.written)
+        frozen_size = 0 if self.frozen is None else self.frozen.written
+        return frozen_size + self.dirty.written + len(self.appended.data)
+
+    @property
+    def oldest_ranges(self) -> DirtyRanges:
+        """The layer that lies directly on the base."""
+        return self.dirty if self.frozen is None else self.frozen
+
+    @property
+    def is_in_flight(self) -> bool:
+        """Whether a commit is running, or has an unknown outcome."""
+        return self.frozen is not None or bool(self.appended.sending_size)
 
     @property
     def has_ranges(self) -> bool:
@@ -111,16 +124,17 @@ class Layers:
 
     def dirty_status(self) -> FileStatus:
         """Return the status with the uncommitted changes applied."""
-        size, new, base = self.size, self.new, self.base
-        if self.hides_mtime and new.mtime_us is not None:
-            is_same_second = self.mtime_ns // 10**9 == new.mtime_us // 10**6  # rsync compares only that
-            new = with_mtime(new, self.mtime_ns - 10**9 if is_same_second else None)
-        mtime_ns = (self.mtime_ns or base.mtime_ns) if new.mtime_us is None else new.mtime_us * 1000
-        kept = min(self.dirty.kept, (self.frozen or self.dirty).kept, base.size - base.hole_size)
+        size = self.size
+        base = self.base
+        new = self._shown_attributes() if self.hides_mtime else self.new
+        mtime_ns = self.mtime_ns or base.mtime_ns
+        if new.mtime_us is not None:
+            mtime_ns = new.mtime_us * 1000
+        stored_size = min(self.dirty.kept, self.oldest_ranges.kept, base.size - base.hole_size)
         return structs.replace(
             base,
             size=size,
-            hole_size=max(0, size - kept - self.written),  # a lower bound: overwritten bytes count twice
+            hole_size=max(0, size - stored_size - self.written),  # a lower bound: overwritten bytes count twice
             mtime_us=mtime_ns // 1000,
             mtime_rest_ns=mtime_ns % 1000 + new.mtime_rest_ns,
             ctime_us=self._dirty_ctime_us(),
@@ -128,6 +142,13 @@ class Layers:
             uid=base.uid if new.uid is None else new.uid,
             gid=base.gid if new.gid is None else new.gid,
         )
+
+    def _shown_attributes(self) -> NewAttributes:
+        """Return the queued attributes with an mtime that rsync, which compares only seconds, can tell from theirs."""
+        if self.new.mtime_us is None:
+            return self.new
+        is_same_second = self.mtime_ns // _SECOND_NS == self.new.mtime_us * 1000 // _SECOND_NS
+        return with_mtime(self.new, self.mtime_ns - _SECOND_NS if is_same_second else None)
 
     # --- the change time ------------------------------------------------------------------------------------
 
@@ -146,9 +167,10 @@ class Layers:
     def show_stored_ctime(self) -> None:
         self._ctimes = 0, 0
 
-    # --- changes --------------------------------------------------------------------------------------------
+    # --- changes by programs --------------------------------------------------------------------------------
 
     def write(self, offset: int, data: memoryview, draft: bytes) -> None:
+        assert self.lock.locked()
         self.author.record_change(is_first=not self.has_changes)
         self.dirty.attribute_to(draft)
         self.dirty.write(offset, data)
@@ -156,17 +178,19 @@ class Layers:
         self._mark_written()
 
     def truncate(self, size: int, draft: bytes) -> None:
+        assert self.lock.locked()
         if size == self.dirty.size:
             self.queue(with_mtime(NOTHING_NEW, time.time_ns()))
-        else:
-            keeps_base = size >= self.dirty.kept
-            self.author.record_change(is_first=not self.has_changes)
-            self.dirty.attribute_to(draft)
-            self.dirty.truncate(size)
-            self.journal.truncate(size, keeps_base=keeps_base)
-            self._mark_written()
+            return
+        keeps_base = size >= self.dirty.kept
+        self.author.record_change(is_first=not self.has_changes)
+        self.dirty.attribute_to(draft)
+        self.dirty.truncate(size)
+        self.journal.truncate(size, keeps_base=keeps_base)
+        self._mark_written()
 
     def append(self, data: memoryview, request: int, thread: int) -> None:
+        assert self.lock.locked()
         self.author.record_change(is_first=not self.has_changes)
         self.appended.add(data, thread)
         self.journal.append(request, data)
@@ -174,12 +198,16 @@ class Layers:
 
     def queue(self, new: NewAttributes) -> None:
         """Queue attributes for the next commit."""
+        assert self.lock.locked()
         self.author.record_change(is_first=not self.has_changes)
-        self.new, self._changed_us = merged(self.new, new), time.time_ns() // 1000
+        self.new = merged(self.new, new)
+        self._changed_us = time.time_ns() // 1000
         self.change_count += 1
-        self.hides_mtime &= new.mtime_us is None
+        if new.mtime_us is not None:
+            self.hides_mtime = False
         self.journal.save_state()
-        self.dirty_since_s = self.dirty_since_s or time.monotonic()
+        if not self.dirty_since_s:
+            self.dirty_since_s = time.monotonic()
 
     def queue_ctime(self) -> None:
         """Queue a change of only the ctime, and show that time with the base."""
@@ -198,17 +226,73 @@ class Layers:
             self.journal.save_state()
         self.account()
 
-    def follow_access(self, status: FileStatus) -> None:
-        """Give the base the mode, owner and ACL of the latest known revision, while its content must stay as it is."""
-        if self.ahead is None or _recency(status) > _recency(self.ahead):
-            self.ahead = status
-        ahead, base = self.ahead, self.base
-        if (ahead.version, ahead.ctime_us) > (base.version, base.ctime_us):
-            self.base = structs.replace(base, mode=ahead.mode, uid=ahead.uid, gid=ahead.gid, xattrs=ahead.xattrs)
+    # --- changes by commits ---------------------------------------------------------------------------------
+
+    def freeze(self) -> None:
+        """Keep the dirty ranges as they are for a commit, and start a new layer on top."""
+        assert self.lock.locked()
+        self.frozen = self.dirty
+        self.dirty = DirtyRanges(self.frozen.size)
+        self.dirty_since_s = 0.0
+
+    def thaw(self) -> None:
+        """Undo `freeze`, and keep the changes that were made since."""
+        assert self.lock.locked()
+        assert self.frozen is not None
+        self.frozen.add(self.dirty)
+        self.dirty = self.frozen
+        self.frozen = None
+
+    def release_frozen(self, sent: NewAttributes | None) -> None:
+        """Drop the committed ranges, and the queued attributes if they are still those that were `sent` with them."""
+        assert self.lock.locked()
+        self.frozen = None
+        if self.new is sent:
+            self.new = NOTHING_NEW
+            if self.has_writes:  # their commit would overwrite the mtime
+                self.new = NewAttributes(mtime_us=sent.mtime_us, mtime_rest_ns=sent.mtime_rest_ns)
+        if self.new != NOTHING_NEW and not self.dirty_since_s:
+            self.dirty_since_s = time.monotonic()
+
+    def release_attributes(self, sent: NewAttributes, result: FileStatus) -> None:
+        """Drop the queued attributes if they are still those that were `sent` without data."""
+        assert self.lock.locked()
+        if revision_of(result) == revision_of(self.base):
+            self.keep_ctime(result)
+        if self.new is sent:
+            self.new = NOTHING_NEW
+        if not self.is_dirty:
+            self.mtime_ns = 0
+            self.dirty_since_s = 0.0
+
+    def clear(self) -> None:
+        """Drop all uncommitted changes."""
+        assert self.lock.locked()
+        self.frozen = None
+        self.dirty = DirtyRanges(self.base.size)
+        self.new = NOTHING_NEW
+        self.appended.clear()
+        self.change_count += 1
+        self.mtime_ns = 0
+        self.dirty_since_s = 0.0
+        self.account()
+
+    def account(self) -> None:
+        """Update the mount's total of dirty data."""
+        used = self.dirty.memory_size + len(self.appended.data)
+        if self.frozen is not None:
+            used += self.frozen.memory_size
+        if used != self._accounted:
+            self._memory.add(used - self._accounted)
+            self._accounted = used
+
+    # --- changes of the base --------------------------------------------------------------------------------
 
     def set_base(self, status: FileStatus) -> None:
         """Continue from another revision, with the dirty ranges on top. Nothing is frozen."""
-        self.base, self.ahead = status, None
+        assert self.lock.locked()
+        self.base = status
+        self.ahead = None
         if self.dirty.is_dirty:
             self.dirty.rebase(status.size)
         else:
@@ -217,22 +301,21 @@ class Layers:
             self.mtime_ns = 0
         self.account()
 
-    def clear(self) -> None:
-        """Drop all uncommitted changes."""
-        self.frozen, self.dirty, self.new = None, DirtyRanges(self.base.size), NOTHING_NEW
-        self.appended.clear()
-        self.change_count += 1
-        self.mtime_ns, self.dirty_since_s = 0, 0.0
-        self.account()
+    def restart_from(self, status: FileStatus) -> None:
+        """Drop the dirty ranges, and continue from a status that is no older than the base."""
+        assert self.lock.locked()
+        if revision_of(status) > revision_of(self.base) or status.ctime_us > self.base.ctime_us:
+            self.base = status
+        self.dirty = DirtyRanges(status.size)
 
-    def account(self) -> None:
-        """Update the mount's total of dirty data."""
-        used = (
-            self.dirty.memory_size + len(self.appended.data) + (0 if self.frozen is None else self.frozen.memory_size)
-        )
-        if used != self._accounted:
-            self._memory.add(used - self._accounted)
-            self._accounted = used
+    def follow_access(self, status: FileStatus) -> None:
+        """Give the base the mode, owner and ACL of the latest known revision, while its content must stay as it is."""
+        assert self.lock.locked()
+        if self.ahead is None or _recency(status) > _recency(self.ahead):
+            self.ahead = status
+        ahead = self.ahead
+        if (ahead.version, ahead.ctime_us) > (self.base.version, self.base.ctime_us):
+            self.base = structs.replace(self.base, mode=ahead.mode, uid=ahead.uid, gid=ahead.gid, xattrs=ahead.xattrs)
 
 
 def _recency(status: FileStatus) -> tuple[int, int, int]:

@@ -16,11 +16,13 @@ log = get_logger(__name__)
 
 
 class BaseRevision:
-    """The methods may ask the masters, so their caller must not hold the layers' lock."""
+    """The methods may ask the masters, and take the lock of the layers where they need it."""
 
     def __init__(self, services: Services, node: Node, layers: Layers, scope: Scope) -> None:
-        self._services, self._client = services, services.client
-        self._node, self._layers, self._scope = node, layers, scope
+        self._services = services
+        self._node = node
+        self._layers = layers
+        self._scope = scope
         self.tail_serial = 0  # of the tail that has received the last record
 
     def are_records_lost(self) -> bool:
@@ -34,19 +36,21 @@ class BaseRevision:
     @property
     def is_rejected(self) -> bool:
         """Whether the base was rejected at its write-back, or the uncommitted changes may depend on one that was."""
-        write_back, layers = self._client.write_back, self._layers
-        if write_back.is_rejected(layers.base.version):
+        write_back = self._services.client.write_back
+        if write_back.is_rejected(self._layers.base.version):
             return True
-        return write_back.has_unreported_rejection(self._node.inode, self._scope.sessions.ids) and layers.is_dirty
+        return write_back.has_unreported_rejection(self._node.inode, self._scope.sessions.ids) and self._layers.is_dirty
 
     def outcome(self) -> Outcome:
         """Return the outcome that the changes would have now. Ask the masters unless it is certain."""
-        base, is_rejected = self._layers.base, self.is_rejected
+        base = self._layers.base
+        is_rejected = self.is_rejected
         if is_rejected or self.are_records_lost():
             return outcome_of(Facts(base, None, is_rejected=is_rejected, is_lost=not is_rejected, yields=None))
         return outcome_of(self._services.committer.facts(self._node.path, base))
 
     def require_kept(self) -> None:
+        """Raise `Conflict` if the base is lost or rejected."""
         if self.outcome().is_stale:
             raise lost_error(self._node.shown_path)
 
@@ -56,6 +60,7 @@ class BaseRevision:
             raise lost_error(self._node.shown_path)
 
     def has_revision(self, revision: Revision) -> bool:
+        """Ask the masters whether the file exists, and is at this revision."""
         now = self._services.committer.facts(self._node.path, self._layers.base).now
         return now is not None and revision_of(now) == revision
 
@@ -65,13 +70,7 @@ class BaseRevision:
         `is_superseded`: another pod has the volume. The copy is then made beside the volume if the key reaches there,
         where that pod does not see it, and the volume's quota does not refuse it.
         """
-        layers, ranges = self._layers, DirtyRanges(0)
-        with layers.lock:
-            for layer in (layers.frozen or DirtyRanges(0), layers.dirty):
-                for offset, run in layer.runs():
-                    ranges.write(offset, memoryview(run))
-            if layers.appended.data:
-                ranges.write(ranges.size, memoryview(bytes(layers.appended.data)))
+        ranges = self._written_data()
         path = self._node.shown_path
         if is_superseded:
             beside = paths.join(paths.parent(self._services.nodes.root.shown_path), paths.basename(path))
@@ -79,10 +78,23 @@ class BaseRevision:
         else:
             log.error("mount_version_lost", path=path, saved_as=self.save_copy("lost", ranges))
 
+    def _written_data(self) -> DirtyRanges:
+        """Return a copy of the data in all layers. Appended data follows the last written byte."""
+        layers = self._layers
+        ranges = DirtyRanges(0)
+        with layers.lock:
+            frozen_runs = [] if layers.frozen is None else layers.frozen.runs()
+            for offset, run in frozen_runs + layers.dirty.runs():
+                ranges.write(offset, memoryview(run))
+            if layers.appended.data:
+                ranges.write(ranges.size, memoryview(bytes(layers.appended.data)))
+        return ranges
+
     def save_copy(self, label: str, ranges: DirtyRanges, beside: str = "") -> str:
         """Save changes that cannot be applied, as `Copies.save` does. `beside` is a better path than the file's."""
         if not ranges.written:
             return ""
-        path, directories = beside or self._node.shown_path, [paths.parent(beside)] if beside else []
-        directories += (one.path for one in self._node.lineage() if one.kind is Kind.DIRECTORY)
+        path = beside or self._node.shown_path
+        directories = [paths.parent(beside)] if beside else []
+        directories += [node.path for node in self._node.lineage() if node.kind is Kind.DIRECTORY]
         return self._services.copies.save(directories, path, label, self._layers.base, ranges)

@@ -31,9 +31,13 @@ class Footprint(NamedTuple):
     @classmethod
     def of(cls, ranges: DirtyRanges) -> Footprint:
         written = [(offset, offset + len(run)) for offset, run in ranges.runs()]
-        return cls(written, written[-1][1] if written and ranges.size == ranges.kept else ranges.size)
+        if written and ranges.size == ranges.kept:  # they do not extend their base
+            _, last_stop = written[-1]
+            return cls(written, end=last_stop)
+        return cls(written, end=ranges.size)
 
     def conflicts_with(self, edits: EditSummary) -> bool:
+        """Return whether another client has truncated the file below `end`, or written to the same bytes."""
         if edits.min_size is not None and edits.min_size < max(1, self.end):
             return True
         for start, stop in edits.written:
@@ -73,15 +77,19 @@ def is_changed(base: FileStatus, now: FileStatus) -> bool:
 
 
 def outcome_of(facts: Facts) -> Outcome:
-    base, now, yields = facts.base, facts.now, facts.yields
+    """Decide who wins. Changes are merged with those of other clients, unless they yield to them."""
     if facts.is_rejected:
         return Outcome.REJECTED
     if facts.is_lost:
         return Outcome.LOST
-    if now is None or not (is_changed(base, now) or (yields and yields.is_overtaken)):
+    now = facts.now
+    yields = facts.yields
+    is_overtaken = yields is not None and yields.is_overtaken
+    if now is None or not (is_changed(facts.base, now) or is_overtaken):
         return Outcome.APPLIED
-    if yields and yields.own is not None and not is_changed(yields.own, now):
+    if yields is None:
         return Outcome.MERGED
-    if yields and now.link_count and (now.size or yields.is_partial):  # otherwise a merge damages nothing
-        return Outcome.SUPERSEDED
-    return Outcome.MERGED
+    if yields.own is not None and not is_changed(yields.own, now):
+        return Outcome.MERGED
+    is_merge_harmful = now.link_count > 0 and (now.size > 0 or yields.is_partial)
+    return Outcome.SUPERSEDED if is_merge_harmful else Outcome.MERGED

@@ -19,6 +19,8 @@ from dfs.mount.remote.fencing import Scope
 
 
 class Scoped(Protocol):
+    """A commit, of which only the locks on which it depends are of interest."""
+
     scope: Scope
 
 
@@ -34,7 +36,7 @@ NO_PODS: Final = Pods(lambda _written_ns: False, lambda: 0)
 
 @dataclass(frozen=True, slots=True)
 class Services:
-    """`failed` holds each `Commit` that is `FAILED` or `LATE`."""
+    """The callbacks tell the handlers what a commit has found, and ask them about the handles of a file."""
 
     client: MountClient
     committer: Committer
@@ -50,8 +52,8 @@ class Services:
     on_new_attributes: Callable[[Node], object]  # a commit has changed them without the kernel's knowledge
     on_new_content: Callable[[Node], None]  # the kernel's pages and size are wrong
     on_cancelled: Callable[[Node, DfsError], None]  # a rewrite is about to be dropped for this error
-    has_writers: Callable[[Node], bool]
-    is_writer_running: Callable[[Node], bool]
+    has_writers: Callable[[Node], bool]  # it has a writable handle
+    is_writer_running: Callable[[Node], bool]  # its last writer still has it open, or runs in a live container
     pods: Pods
     refusals: Refusals
-    failed: set[Scoped] = field(default_factory=set)
+    failed: set[Scoped] = field(default_factory=set)  # the commits in the phases FAILED and LATE

@@ -37,7 +37,8 @@ class Reader:
     @property
     def is_growing(self) -> bool:
         """Whether the file had an open tail when it was located."""
-        return (file := self.file) is not None and isinstance(status_of(file), GrowingStatus)
+        file = self.file
+        return file is not None and isinstance(status_of(file), GrowingStatus)
 
     def offer(self, file: DfsFile, base: FileStatus) -> None:
         """Use a file that was just located, unless a later revision is known."""
@@ -47,20 +48,21 @@ class Reader:
 
     def read(self, file: DfsFile, view: memoryview, offset: int, wanted: list[Range], *, is_direct: bool) -> None:
         """Read the `wanted` ranges into `view`, which starts at the file offset `offset`."""
-        is_sequential, self._next_offset = offset == self._next_offset, offset + len(view)
+        is_sequential = offset == self._next_offset
+        self._next_offset = offset + len(view)
         for start, length in wanted:
             part = view[start - offset : start - offset + length]
             reads_ahead = is_direct and is_sequential and length < BLOCK_SIZE
             for attempt in range(1, CONFLICTS_MAX + 1):
                 try:
-                    got = self._read_ahead(file, start, part) if reads_ahead else file.readinto_at(start, part)
+                    read_size = self._read_ahead(file, start, part) if reads_ahead else file.readinto_at(start, part)
                     break
                 except Conflict:  # the file had to locate an extent, and its revision has been replaced
                     if attempt == CONFLICTS_MAX:
                         raise
                     # A range that takes several replies must not lose every race against a busy writer.
                     file = self._locate(start, BLOCK_SIZE if reads_ahead else length, retain=attempt > 1)
-            part[got:] = bytes(length - got)  # another client has truncated the file
+            part[read_size:] = bytes(length - read_size)  # another client has truncated the file
 
     def _read_ahead(self, file: DfsFile, start: int, part: memoryview) -> int:
         """Read like `readinto_at`, through the readahead block. The revision of a `DfsFile` is immutable."""
@@ -80,8 +82,9 @@ class Reader:
         file = self.file or self._locate(offset, 1)
         for _ in range(CONFLICTS_MAX):
             with suppress(Conflict):  # its revision has been replaced
-                holes, data = (partial(skip_run, file, of_holes=of_holes) for of_holes in (True, False))
-                return aligned_seek(holes, data, offset, file.size, to_hole=to_hole)
+                skip_holes = partial(skip_run, file, of_holes=True)
+                skip_data = partial(skip_run, file, of_holes=False)
+                return aligned_seek(skip_holes, skip_data, offset, file.size, to_hole=to_hole)
             file = self._locate(offset, 1, retain=True)
         return None
 

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 
 from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.commit.file_commit import send_attributes
+from dfs.mount.data import ordered_attributes
 from dfs.mount.data.content import Content
 from dfs.mount.data.object_metadata import ObjectMetadata
 from dfs.mount.fuse import protocol as k
@@ -63,7 +64,7 @@ class AttributeChanges:
             status = send_attributes(self._client, self._nodes, node, new)
             content.update(status, is_own=True)
         else:
-            content.set_attributes(new)
+            ordered_attributes.set_attributes(content, new)
 
     def set_object_metadata(self, node: Node, value: bytes | None, flags: int = 0) -> None:
         """Set the portable S3 metadata of a node, or remove it if `value` is None. `flags` are those of setxattr(2)."""

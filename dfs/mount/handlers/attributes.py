@@ -22,6 +22,7 @@ from dfs import paths
 from dfs.errors import DfsError, LimitExceeded, NoAttribute
 from dfs.mount.cache.freshness import NEVER
 from dfs.mount.cache.nodes import Node, Nodes
+from dfs.mount.data import ordered_attributes
 from dfs.mount.data.content import Content
 from dfs.mount.device import ABANDONED, STORED, UNSTORED
 from dfs.mount.fuse import protocol as k
@@ -132,7 +133,7 @@ class AttributeRequests:
         except DfsError:
             content.failed_chown |= owner_bits
             if owner_bits and content.has_changes:
-                content.clear_set_ids_at_commit()
+                ordered_attributes.clear_set_ids_at_commit(content)
             raise
         content.failed_chown &= ~owner_bits
         if not wanted.valid & k.SET_MODE:

@@ -14,6 +14,7 @@ from typing import Final
 from dfs import errors
 from dfs.mount.buffers.layers import NOTHING_NEW
 from dfs.mount.cache.nodes import Node, Nodes
+from dfs.mount.data import ordered_attributes, resizing, writing
 from dfs.mount.data.content import Content
 from dfs.mount.data.page_cache import note_direct_write
 from dfs.mount.fuse import protocol as k
@@ -166,22 +167,22 @@ class FileIo:
         if write_flags & k.WRITE_KILL_SUIDGID:
             self._changes.drop_privileges(header, file.node)
             if not content.is_current:  # another client may have set some
-                content.clear_set_ids_at_commit()
+                ordered_attributes.clear_set_ids_at_commit(content)
         if file.is_direct and not is_mapped:  # the kernel does this for buffered writes only
-            content.drop_capability(self._statuses.xattrs)
+            ordered_attributes.drop_capability(content, self._statuses.xattrs)
 
         is_append = file.is_appending and flags & os.O_APPEND and not is_mapped
         if is_append:
             is_duplicate = is_resent and request in self._handover.appended  # the previous daemon has appended it
             if not is_duplicate:
                 self._files.require_permitted(content)
-                content.append(data, request, header.pid)
+                writing.append(content, data, request, header.pid)
         else:
             if not is_resent:  # otherwise the previous daemon has checked, and may have the data
                 self._files.require_permitted(content, offset)
             content.end_append(header.pid)
             secret = file.draft.for_write(time.monotonic())
-            content.write(offset, data, secret, is_mapped=is_mapped)
+            writing.write(content, offset, data, secret, is_mapped=is_mapped)
             if file.is_direct:
                 note_direct_write(file.node)
 
@@ -199,7 +200,7 @@ class FileIo:
         content = file.content
         content.require_usable()
         if size == 0 and not file.is_nonblocking:  # truncate(1) opens with O_NONBLOCK, and no data follows
-            content.admit_rewrite()
+            writing.admit_rewrite(content)
         content.add_writer(session_of(caller.pid))
         layout = self._files.layout(content.node) if size == 0 else None
         status = self._update(content) if layout is None else layout.status
@@ -239,11 +240,11 @@ class FileIo:
     ) -> None:
         """Truncate or extend a content. `status` was just fetched. `layout` has the extents of a file to be emptied."""
         if layout is None:
-            content.merge_before_resize(size, status)
+            resizing.merge_before_resize(content, size, status)
         self._files.require_permitted(content, size)
         if size != content.size or self._files.may_change(content.node):  # the masters would deny the new mtime alone
             is_resent = bool(caller.unique & k.RESENT)
-            content.truncate(size, layout, draft=draft, is_immediate=is_immediate, is_resent=is_resent)
+            resizing.truncate(content, size, layout, draft=draft, is_immediate=is_immediate, is_resent=is_resent)
         elif is_immediate:
             content.commit()
 
@@ -261,10 +262,12 @@ class FileIo:
             self._punch_hole(file, offset, length)
         end = offset + length
         if not mode & KEEP_SIZE and end > content.size:
-            content.truncate(end, draft=file.draft.for_write(time.monotonic()))
+            resizing.truncate(content, end, draft=file.draft.for_write(time.monotonic()))
             file.node.kernel_size.written(offset, end, header.pid)
         elif not is_zeroing and not mode & PUNCH_HOLE and self._files.may_change(file.node):
-            content.set_attributes(with_mtime(NOTHING_NEW, time.time_ns()))  # only the mtime changes
+            ordered_attributes.set_attributes(
+                content, with_mtime(NOTHING_NEW, time.time_ns())
+            )  # only the mtime changes
         return ()
 
     def _punch_hole(self, file: OpenFile, offset: int, length: int) -> None:

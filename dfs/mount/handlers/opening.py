@@ -18,6 +18,7 @@ from dfs import errors
 from dfs.mount.cache.freshness import may_keep_pages
 from dfs.mount.cache.kernel_size import RACE_S
 from dfs.mount.cache.nodes import Node, Nodes
+from dfs.mount.data import resizing, writing
 from dfs.mount.data.content import Content
 from dfs.mount.data.object_metadata import ObjectMetadata
 from dfs.mount.fuse import protocol as k
@@ -214,10 +215,10 @@ class OpenRequests:
                 self._files.require_permitted(content, offset=0)
                 secret = draft.for_truncation(asked_s)
                 is_resent = bool(header.unique & k.RESENT)
-                content.truncate(0, layout, draft=secret, is_immediate=is_read_only, is_resent=is_resent)
+                resizing.truncate(content, 0, layout, draft=secret, is_immediate=is_read_only, is_resent=is_resent)
                 node.kernel_size.emptied()
             elif is_created_empty:
-                content.record_empty()
+                resizing.record_empty(content)
         except BaseException:
             self._files.release(content)
             raise
@@ -272,7 +273,7 @@ class OpenRequests:
         is_writable = flags & os.O_ACCMODE != os.O_RDONLY
         if is_writable:
             if flags & os.O_TRUNC:
-                content.admit_rewrite()
+                writing.admit_rewrite(content)
             content.is_writable = True
             self._metadata.opened(content, content.status)
         if is_writable or flags & os.O_TRUNC:

@@ -7,6 +7,7 @@ from itertools import count
 import pytest
 
 from dfs import errors
+from dfs.mount.data import ordered_attributes
 from dfs.mount.device import ABANDONED, STORED
 from dfs.mount.fuse import protocol as k
 from dfs.net import messages as m
@@ -344,7 +345,7 @@ def test_a_failed_close_yields_although_the_daemon_restarts_before_its_release(f
 def test_failed_data_never_shows_the_second_of_its_queued_mtime(failed):
     (content,) = failed.server.filesystem._contents.values()
     second = content.dirty_status().mtime_us // 1_000_000
-    content.set_attributes(NewAttributes(mtime_us=second * 1_000_000))
+    ordered_attributes.set_attributes(content, NewAttributes(mtime_us=second * 1_000_000))
     failed.monkeypatch.setattr(failed.server.committer, "apply", refuse)
     with pytest.raises(errors.QuotaExceeded):
         content.commit()

@@ -167,7 +167,7 @@ def test_a_truncation_during_a_partly_failed_commit_is_not_lost(here, monkeypatc
     def refuse_attributes(build, *arguments):
         if isinstance(build(None), m.SetAttributes):
             with content._lock:  # as a concurrent ftruncate does before it waits for this commit
-                content._layers.truncate(12, b"")
+                content.layers.truncate(12, b"")
             raise errors.NoQuorum("not now")
         return change(build, *arguments)
 

@@ -22,7 +22,7 @@ from dfs.net import messages as m
 from dfs.net.parts import NewExtent, PackedFile
 from tests.differential.differences import sampled_seeds
 from tests.support.mount.daemon import begin
-from tests.support.mount.machine import Machine, node_on, refuse
+from tests.support.mount.machine import Machine, mark_guarded, node_on, refuse
 from tests.support.mount.requests import setattr_
 
 pytestmark = pytest.mark.full
@@ -127,7 +127,7 @@ def test_a_write_replaces_appended_bytes_that_precede_it(here, other, monkeypatc
         other.append(b"....body", path)
         here.filesystem._files.by_handle(handle).node.remote_change_s = time.monotonic()  # as the change feed does
         monkeypatch.setattr(here.filesystem._files._nodes.freshness, "is_tracked", lambda *_: True)
-        monkeypatch.setattr("dfs.mount.data.content.FIRST_WRITE_WAIT_S", 60)
+        monkeypatch.setattr("dfs.mount.data.writing.FIRST_WRITE_WAIT_S", 60)
         monkeypatch.setattr(here.filesystem._files._background, "submit", refuse)  # busy with other commits
     here.write(handle, b"head")
     here.close(handle)
@@ -170,7 +170,7 @@ def test_the_first_write_does_not_wait_for_masters_that_hang(here, other, monkey
     other.put(b"", path := f"/{next(_names)}")
     handle, answer = here.open(node_on(here, path), os.O_RDWR | os.O_TRUNC), threading.Event()
     here.filesystem._files.by_handle(handle).node.remote_change_s = time.monotonic()
-    monkeypatch.setattr("dfs.mount.data.content.FIRST_WRITE_WAIT_S", 0.01)
+    monkeypatch.setattr("dfs.mount.data.writing.FIRST_WRITE_WAIT_S", 0.01)
     monkeypatch.setattr(here.filesystem._files._nodes.freshness, "is_tracked", lambda *_: True)
     monkeypatch.setattr(here.client, "lookup", lambda _: answer.wait(30) or pytest.fail("the write has waited"))
     here.write(handle, b"head")
@@ -608,8 +608,7 @@ def test_a_truncation_whose_reply_is_lost_takes_effect_once(
 
 def close_under_lock(server, handle):
     """Close a file as a lock holder does. If the commit fails, its retry must yield to the next holder."""
-    commit = server.filesystem._files.by_handle(handle).content._commit
-    commit.history = commit.history._replace(is_guarded=True)
+    mark_guarded(server.filesystem._files.by_handle(handle).content)
     server.ask(k.Release(handle))
 
 

@@ -9,6 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from dfs import errors
+from dfs.mount.data import writing
 from dfs.mount.fuse import protocol as k
 from dfs.net import messages as m
 from dfs.testing.cluster import WAIT_S, wait_until
@@ -158,7 +159,7 @@ def test_a_denied_truncation_fails_although_the_file_is_replaced(failed, other, 
 def test_a_concurrent_write_is_not_undone(failed, other):
     failed.open(os.O_RDWR)
     (content,) = failed.server.filesystem._contents.values()
-    truncate_in_vain(failed, 2, failure=lambda *_: content.write(0, memoryview(b"D")) or refuse())
+    truncate_in_vain(failed, 2, failure=lambda *_: writing.write(content, 0, memoryview(b"D")) or refuse())
     assert (failed.warning(), other.read_file(failed.path)[1]) == ("", b"Dr")
 
 

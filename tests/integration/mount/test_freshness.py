@@ -189,7 +189,7 @@ def test_a_successor_does_not_truncate_a_base_that_has_grown_under_dirty_data(cl
     if record != "whole":
         first.ask(k.SetAttributes(k.SET_SIZE | k.SET_HANDLE, handle, 4, 0, 0, 0, 0, 0), node)
     else:
-        content._layers.journal.replace(content._layers.dirty)
+        content.layers.journal.replace(content.layers.dirty)
     there.client.write_at(f"/{name}", 2, b"345678")
     content.revalidate()
     second = first.successor()

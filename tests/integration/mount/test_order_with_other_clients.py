@@ -323,7 +323,9 @@ def test_a_mode_that_overtakes_a_truncation_is_shown(counted, other):
 def test_a_change_follows_the_mode_that_an_earlier_release_has_queued(counted, other, field, value, mode):
     path, node, handle = written(counted, "only emptied")
     other.chmod(path, 0o4755)
-    counted.filesystem._files.by_handle(handle).content._layers.queue(NewAttributes(mode=0o600))
+    layers = counted.filesystem._files.by_handle(handle).content.layers
+    with layers.lock:
+        layers.queue(NewAttributes(mode=0o600))
     change_here(counted, node, field, value)
     counted.close(handle)
     assert stat.S_IMODE(other.stat(path).mode) == mode

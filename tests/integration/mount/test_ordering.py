@@ -20,9 +20,9 @@ from dfs import errors
 from dfs.client import DfsClient
 from dfs.mount.commit.appenders import EXTENTS_MIN
 from dfs.mount.commit.file_commit import COMMIT_AFTER_S
-from dfs.mount.data.content import CAPABILITY
 from dfs.mount.fuse import protocol as k
 from dfs.mount.status import GrowingStatus
+from dfs.net.attributes import CAPABILITY
 from dfs.net.parts import NewAttributes
 from dfs.rules import acl
 from tests.support.in_process.cluster import MemoryCluster

@@ -11,7 +11,7 @@ import pytest
 
 from dfs import errors
 from dfs.client.rpc.masters import Masters
-from dfs.mount.data import content
+from dfs.mount.data import ordered_attributes, resizing
 from dfs.mount.fuse import protocol as k
 from dfs.mount.handlers.file_io import KEEP_SIZE, PUNCH_HOLE
 from dfs.net import messages as m
@@ -179,7 +179,7 @@ def test_a_mode_is_sent_after_a_change_that_may_still_be_applied(here, monkeypat
 
     node, handle = here.create("uncertain")
     with monkeypatch.context() as patch:
-        patch.setattr(content, "send_attributes", time_out)
+        patch.setattr(ordered_attributes, "send_attributes", time_out)
         with pytest.raises(errors.DeadlineExceeded):
             here.ask(setattr_(k.SET_MODE, mode=0o666), node)
     here.calls.clear()
@@ -322,7 +322,7 @@ def test_attributes_that_cannot_be_committed_hide_no_remote_data(here, cluster, 
     opened = here.filesystem._files.by_handle(handle).content
     with cluster.client() as other:
         other.write_at(f"/{name}", 0, b"R")  # between a truncation's `Stat` and its commit
-        opened.truncate(0)
+        resizing.truncate(opened, 0)
         assert other.stat(f"/{name}").size == 0
     here.close(handle)
 

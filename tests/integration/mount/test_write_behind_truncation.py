@@ -7,10 +7,12 @@ import pytest
 
 from dfs import errors
 from dfs.mount.commit.truncation import by_edits
+from dfs.mount.data import resizing
 from dfs.mount.fuse import protocol as k
 from dfs.mount.handover.calls import CallJournal
 from dfs.net import messages as m
 from tests.support.mount.failed_close import lose_replies, truncate
+from tests.support.mount.machine import mark_guarded
 
 pytestmark = pytest.mark.long
 
@@ -137,7 +139,7 @@ def test_the_write_precedes_appends_if_the_truncation_has_removed_only_dirty_dat
     failed.server.ask(k.Fsync(handle))
     failed.server.write(handle, b"dirty", 0)
     (content,) = failed.server.filesystem._contents.values()
-    content.truncate(0)
+    resizing.truncate(content, 0)
     write_behind_truncation(failed, "running", "append", handle)
     failed.server.ask(k.Fsync(handle))
     assert stored(failed) == (b"newAFTER", {})
@@ -185,7 +187,7 @@ def test_an_append_after_a_failed_close_does_not_supersede_the_write(failed, oth
 def test_a_write_under_a_lock_yields_only_to_a_version_after_the_truncation(failed, other, is_changed):
     fail_close(failed, write_behind_truncation(failed, "running", "append"))
     (content,) = failed.server.filesystem._contents.values()
-    content._commit.history = content._commit.history._replace(is_guarded=True)
+    mark_guarded(content)
     if is_changed:
         other.put(b"later", failed.path, overwrite=True)
     assert bool(failed.warning()) == is_changed

@@ -4,6 +4,8 @@ import os
 import struct
 from typing import Any
 
+from msgspec import structs
+
 from dfs import errors
 from dfs.mount.filesystem import Filesystem
 from dfs.mount.fuse import protocol as k
@@ -109,3 +111,9 @@ def mtime_us_in(machine, node):
 
 def refuse(*_arguments, **_options):
     raise errors.QuotaExceeded("the quota is full")
+
+
+def mark_guarded(content):
+    """Make the changes of an open file count as those of a lock holder."""
+    performer = content._commit._performer
+    performer.state = structs.replace(performer.state, history=performer.state.history._replace(is_guarded=True))

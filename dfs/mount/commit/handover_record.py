@@ -1,0 +1,63 @@
+"""Converts between the state of a file's commit and its record in the handover state, whose format is frozen. Pure."""
+
+from dfs.mount.buffers.layers import Layers
+from dfs.mount.commit.history import History
+from dfs.mount.commit.state import Phase, State
+from dfs.mount.handover.formats import FileState
+
+
+def record_of(state: State, layers: Layers, *, writers: tuple[int, ...], tail_serial: int) -> FileState:
+    """Return what the next daemon needs to continue the commit, apart from the changes themselves."""
+    history = state.history
+    mtime_us, mtime_rest_ns = divmod(layers.mtime_ns, 1000)
+    return FileState(
+        status=layers.base,
+        new=layers.new,
+        mtime_us=mtime_us,
+        mtime_rest_ns=mtime_rest_ns,
+        record=layers.appended.record,
+        writers=writers,
+        tail_serial=tail_serial,
+        is_late=state.phase is Phase.LATE,
+        has_failed=state.phase is Phase.FAILED and layers.has_ranges,
+        own_version=state.own_revision,
+        uncertain=state.uncertain_append,
+        clears_set_ids=state.clears_set_ids,
+        tried_size=history.tried_size,
+        emptied=history.emptied,
+        is_cut_refused=history.is_cut_refused,
+        is_guarded=history.is_guarded,
+        empty_version=history.empty_revision,
+        is_uncertain=history.is_uncertain,
+        is_overtaken=history.is_overtaken,
+        truncated=history.truncated,
+    )
+
+
+def state_of(record: FileState, *, is_outdated: bool) -> State:
+    """Return the state in which a daemon continues from a record."""
+    history = History(
+        tried_size=record.tried_size,
+        emptied=record.emptied,
+        is_cut_refused=record.is_cut_refused,
+        is_guarded=record.is_guarded,
+        empty_revision=record.empty_version,
+        is_uncertain=record.is_uncertain,
+        is_overtaken=record.is_overtaken,
+        truncated=record.truncated,
+    )
+    return State(
+        phase=_phase_of(record),
+        history=history,
+        own_revision=record.own_version,
+        uncertain_append=record.uncertain,
+        clears_set_ids=record.clears_set_ids,
+        is_outdated=is_outdated,
+    )
+
+
+def _phase_of(record: FileState) -> Phase:
+    """A stale file has no record. Its handles are marked instead."""
+    if record.is_late:
+        return Phase.LATE
+    return Phase.FAILED if record.has_failed else Phase.NORMAL
