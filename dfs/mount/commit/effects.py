@@ -6,6 +6,7 @@ None of them waits for the cluster, so an event and its effects happen under one
 import msgspec
 
 from dfs.errors import DfsError
+from dfs.mount.buffers.dirty_ranges import DirtyRanges
 from dfs.mount.commit.changes import Committed
 from dfs.mount.commit.state import Savepoint
 from dfs.net.parts import FileStatus, NewAttributes
@@ -37,7 +38,7 @@ class AdoptCommit(Effect, frozen=True, kw_only=True):
 
     done: Committed
     sent_attributes: NewAttributes | None  # those in the queue that the commit is known to have stored
-    is_overwrite: bool  # it has only written over the base, so the located extents outside its ranges stay valid
+    overwrites: DirtyRanges | None  # the ranges, if they keep the whole base; the extents outside them stay valid
 
 
 class AdoptPart(Effect, frozen=True, kw_only=True):

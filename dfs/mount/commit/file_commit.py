@@ -219,7 +219,9 @@ class Commit:
             sent_attributes = None if self._calls.pending else layers.new
             changes = rules.changes_to_send(self.state, layers, access, self.yielding())
         done = self._store(changes)
-        stored = machine.RangesStored(done=done, sent_attributes=sent_attributes, last_call=self._calls.last_success)
+        stored = machine.RangesStored(
+            ranges=changes.ranges, done=done, sent_attributes=sent_attributes, last_call=self._calls.last_success
+        )
         with layers.lock:
             self.report(stored)
             is_base = self.state.history.truncated is None  # otherwise it is a truncation that will be repeated
@@ -241,16 +243,20 @@ class Commit:
                 saved_as = self.base.save_copy("superseded", changes.ranges, done.status.path)
                 log.error("mount_changes_superseded", path=done.status.path, saved_as=saved_as)
         except BaseException as error:
-            failure = machine.RangesFailed(
-                error=error,
-                is_guarded=is_guarded,
-                is_unanswered=self._calls.is_unanswered,
-                stored=self._calls.last_status,
-            )
-            with self._layers.lock:
-                self.report(failure)
+            self._report_failed_ranges(error, is_guarded=is_guarded)
             raise
         return done
+
+    def _report_failed_ranges(self, error: BaseException, *, is_guarded: bool) -> None:
+        """No frame of the error's traceback may hold the event. That cycle would keep the attempt's buffers alive."""
+        failure = machine.RangesFailed(
+            error=error,
+            is_guarded=is_guarded,
+            is_unanswered=self._calls.is_unanswered,
+            stored=self._calls.last_status,
+        )
+        with self._layers.lock:
+            self.report(failure)
 
     def _clear_set_ids(self) -> None:
         """Clear the stored set-id bits. For an access key, which may be denied that, the masters clear them."""

@@ -37,6 +37,7 @@ import msgspec
 from msgspec.structs import replace
 
 from dfs.errors import DeadlineExceeded, DfsError, QuotaExceeded, Retry
+from dfs.mount.buffers.dirty_ranges import DirtyRanges
 from dfs.mount.buffers.layers import NOTHING_NEW, Layers
 from dfs.mount.commit import effects, rules
 from dfs.mount.commit.changes import Committed
@@ -186,22 +187,23 @@ class RangesDue(Event, frozen=True):
 class RangesStored(Event, frozen=True, kw_only=True):
     """The frozen ranges are committed, or they are superseded and a copy of them is saved."""
 
+    ranges: DirtyRanges
     done: Committed
     sent_attributes: NewAttributes | None  # see `effects.AdoptCommit`
     last_call: m.Message | None  # the last one that has succeeded
 
     def apply(self, state: State, layers: Layers) -> Step:
-        assert layers.frozen is not None, "only frozen ranges are sent"
         status = self.done.status
         reports = self._reports(state)
         if isinstance(self.last_call, m.CommitFile) and self._must_repeat_truncation(state, layers):
             state = _with_history(state, truncated=layout_after(self.last_call, status))
             return Step(state, (*reports, effects.SaveState(), effects.ThawRanges(), effects.AbortCommit()))
 
+        is_overwrite = 0 < layers.base.size == self.ranges.kept and not state.history.tried_size
         adopt = effects.AdoptCommit(
             done=self.done,
             sent_attributes=self.sent_attributes,
-            is_overwrite=0 < layers.base.size == layers.frozen.kept and not state.history.tried_size,
+            overwrites=self.ranges if is_overwrite else None,
         )
         has_met_others = self.done.is_superseded or self.done.is_merged
         is_own = not has_met_others and rules.is_rewrite(state, layers)
@@ -228,7 +230,7 @@ class RangesStored(Event, frozen=True, kw_only=True):
         bytes in place, with another call than `CommitFile`.
         """
         status = self.done.status
-        if layers.oldest_ranges.size or not status.size:
+        if self.ranges.size or not status.size:
             return False
         is_emptied_since = state.history.empty_revision > status.version  # a replay returns an earlier revision
         return bool(layers.dirty.written) or is_emptied_since

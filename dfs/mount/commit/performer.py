@@ -6,6 +6,7 @@ from typing import Protocol
 
 from dfs.client.read.open_file import DfsFile
 from dfs.errors import DfsError
+from dfs.mount.buffers.dirty_ranges import DirtyRanges
 from dfs.mount.buffers.layers import Layers
 from dfs.mount.cache.freshness import NEVER
 from dfs.mount.cache.nodes import Node
@@ -187,8 +188,10 @@ class Performer:
         layers = self._layers
         node = self._node
         done = effect.done
-        file = self._file_after(done.status) if effect.is_overwrite and done.is_alone else None
+        file = None
         if done.is_alone:
+            if effect.overwrites is not None:
+                file = self._file_after(effect.overwrites, done.status)
             layers.keep_ctime(done.status)
         layers.release_frozen(effect.sent_attributes)
 
@@ -200,14 +203,14 @@ class Performer:
         self._set_base(done.status, file)
         self.journal.end_commit()
 
-    def _file_after(self, status: FileStatus) -> DfsFile | None:
-        """Return the revision that the frozen ranges have made of the base, with the extents that are still valid."""
+    def _file_after(self, ranges: DirtyRanges, status: FileStatus) -> DfsFile | None:
+        """Return the revision that committed ranges have made of the base, with the extents that are still valid."""
         reader = self._reader
         if reader.file is None or revision_of(reader.file.status) != revision_of(self._layers.base):
             return None
         if reader.is_growing or reader.newest_revision > status.version:
             return None
-        spans = changed_spans(self._layers.oldest_ranges)
+        spans = changed_spans(ranges)
         return self._services.client.core.download.successor(reader.file, self._node.path, status, spans)
 
     def _adopt_part(self, effect: effects.AdoptPart) -> None:

@@ -8,7 +8,7 @@ are special:
 | `acl.ACCESS`, `acl.DEFAULT` | The POSIX ACLs. They arrive with each status, and are cached in the node. |
 | `PORTABLE_XATTR` | The metadata of an S3 object; see dfs.mount.handlers.cleared. |
 | `STORED` | Not a stored attribute. Reading it commits all changes of the mount. |
-| `UNSTORED`, `ABANDONED` | Likewise. They name the files whose commit has failed, or whose data was abandoned. |
+| `UNSTORED`, `ABANDONED` | Not stored either. They name the files whose commit has failed or was abandoned. |
 """
 
 import errno

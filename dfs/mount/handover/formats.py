@@ -87,7 +87,7 @@ class Orphan(msgspec.Struct, array_like=True):
 
 
 class NodeNote(msgspec.Struct, array_like=True):
-    """The persistent fields of `dfs.mount.cache.nodes.Node`. `parent` is a node ID, or 0."""
+    """The persistent fields of `dfs.mount.cache.node.Node`. `parent` is a node ID, or 0."""
 
     parent: int
     name: str
@@ -146,7 +146,7 @@ class HeldLocksNote(msgspec.Struct, array_like=True):
 
 
 class FileState(msgspec.Struct, array_like=True):
-    """The persistent fields of an open file (`Commit.state`). `is_deleted`, `located` and `pack` are unused."""
+    """An open file; see dfs.mount.commit.handover_record. `is_deleted`, `located` and `pack` are unused."""
 
     status: FileStatus
     new: NewAttributes

@@ -26,9 +26,8 @@ from dfs.net.parts import SYSTEM_XATTRS, FileStatus, Kind
 VIEW_ENTRIES_MAX: Final = 50_000  # about 30 MiB
 MISSES_PER_PAGE: Final = 8  # lookups of free names that cost as much as listing one more page of their directory
 
-type FeedEntry = tuple[
-    int, str, int
-]  # a changed entry as in the change feed: its directory's inode, its name and inode
+# A changed entry as in the change feed: its directory's inode, its name and its inode.
+type FeedEntry = tuple[int, str, int]
 
 
 class Undecided(Exception):

@@ -4,10 +4,13 @@ The tests call the request handlers in place of the kernel, so nothing is mounte
 """
 
 import errno
+import gc
 import os
 import stat
 import struct
 import threading
+import weakref
+from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any
 
@@ -675,4 +678,27 @@ def test_attribute_caching_stops_only_for_a_remotely_changed_file(here: Machine,
     there.close(writing)
     handle = here.open(node, os.O_RDONLY)
     assert here.filesystem._nodes.is_uncached(node)
+    here.close(handle)
+
+
+def test_a_failed_commit_keeps_no_copy_of_its_data(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The frames of an attempt refer to the old buffers, and the memory limit does not count those."""
+    buffers = []
+
+    def fail(*_: Any) -> Any:
+        buffer = memoryview(b"sent")
+        buffers.append(weakref.ref(buffer))
+        raise errors.NotEnoughServers("all are down")
+
+    _, handle = here.create("retried-often")
+    here.write(handle, b"data")
+    with monkeypatch.context() as patch:
+        patch.setattr(here.committer, "apply", fail)
+        gc.disable()
+        try:
+            with suppress(errors.NotEnoughServers):
+                here.ask(k.Flush(handle))
+            assert [buffer() for buffer in buffers] == [None]
+        finally:
+            gc.enable()
     here.close(handle)
