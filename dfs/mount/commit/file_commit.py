@@ -248,7 +248,7 @@ class Commit:
         return done
 
     def _report_failed_ranges(self, error: BaseException, *, is_guarded: bool) -> None:
-        """No frame of the error's traceback may hold the event. That cycle would keep the attempt's buffers alive."""
+        """In a frame of the error's traceback, the event would form a cycle that keeps the attempt's buffers alive."""
         failure = machine.RangesFailed(
             error=error,
             is_guarded=is_guarded,

@@ -185,7 +185,10 @@ class OutageWaits(Interceptor):
             finally:
                 with self._lock:
                     self._waiting_count -= 1
-        raise error
+        try:
+            raise error
+        finally:  # its traceback has this frame, and the cycle would keep the buffers of a failed commit alive
+            del error
 
     def _begin_wait(self, error: DfsError, caller: int) -> None:
         """Count a waiting thread, and log the outage unless that was done recently."""
