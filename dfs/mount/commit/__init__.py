@@ -6,7 +6,7 @@ Read the modules in this order:
    `rules` and `effects`.
 2. `performer` performs its effects on the buffers and the handover state.
 3. `file_commit` and `append_sender` send the changes, and report each result to the machine as an event.
-4. `committer` turns dirty ranges into chunks and calls to the masters, as `commit_plan` divides them. If another client
+4. `calls` turns dirty ranges into chunks and calls to the masters, as `commit_plan` divides them. If another client
    has changed the file, `outcome` decides who wins, and `truncation` merges a delayed `O_TRUNC`.
 5. `copies` and `abandoned` save and report the changes that cannot be applied.
 """

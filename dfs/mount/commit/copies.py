@@ -15,7 +15,7 @@ from dfs import errors, paths
 from dfs.mount.buffers.dirty_ranges import RUN_OVERHEAD, DirtyRanges
 from dfs.mount.buffers.memory import Memory
 from dfs.mount.cache.nodes import Nodes
-from dfs.mount.commit.committer import Committer
+from dfs.mount.commit.calls.committer import Committer
 from dfs.mount.handover.formats import WAITING_COPY
 from dfs.mount.handover.local_copies import save_local_copy
 from dfs.mount.handover.state import HandoverState
@@ -31,7 +31,7 @@ _REFUSALS: Final = (errors.QuotaExceeded, errors.LimitExceeded, errors.AccessDen
 log = get_logger(__name__)
 
 
-class _WaitingCopy(msgspec.Struct, array_like=True):
+class _Waiting(msgspec.Struct, array_like=True):
     """A copy that could not be stored yet, as a record of the handover state. It has the arguments of `Copies.save`."""
 
     directories: list[str]
@@ -77,9 +77,9 @@ class Copies:
         self._chunk_size = chunk_size
         self._retry_lock = threading.Lock()
         self._tried_s = time.monotonic()
-        self.waiting: dict[int, _WaitingCopy] = {}  # by the slot of their record
+        self.waiting: dict[int, _Waiting] = {}  # by the slot of their record
         for record in handover.latest(WAITING_COPY):
-            self._add(record.slot, msgspec.msgpack.decode(record.body, type=_WaitingCopy))
+            self._add(record.slot, msgspec.msgpack.decode(record.body, type=_Waiting))
 
     def save(self, directories: list[str], path: str, label: str, base: FileStatus, ranges: DirtyRanges) -> str:
         """Save changes of the file at `path`. Return the copy's path in the cluster, or "" if it is elsewhere.
@@ -90,7 +90,7 @@ class Copies:
         with suppress(*_REFUSALS):
             return self._store_in_trash(directories, path, label, base, ranges)
         runs = [(offset, bytes(run)) for offset, run in ranges.runs()]
-        copy = _WaitingCopy(directories=directories, path=path, label=label, base=base, size=ranges.size, runs=runs)
+        copy = _Waiting(directories=directories, path=path, label=label, base=base, size=ranges.size, runs=runs)
         if not save_local_copy(copy.saved_path, ranges):
             key = self._handover.records.next_sequence()
             slot = self._handover.replace(None, WAITING_COPY, key, copy)
@@ -147,7 +147,7 @@ class Copies:
             if refusal is not None:
                 raise refusal
 
-    def _add(self, slot: int, copy: _WaitingCopy) -> None:
+    def _add(self, slot: int, copy: _Waiting) -> None:
         self._memory.add(copy.memory_size)
         self.waiting[slot] = copy
 

@@ -10,7 +10,7 @@ from dfs.mount.buffers.memory import Memory
 from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.commit.abandoned import AbandonedFiles
 from dfs.mount.commit.appenders import Appenders
-from dfs.mount.commit.committer import Committer
+from dfs.mount.commit.calls.committer import Committer
 from dfs.mount.commit.copies import Copies
 from dfs.mount.commit.refusals import Refusals
 from dfs.mount.handover.state import HandoverState

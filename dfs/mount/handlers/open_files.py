@@ -25,7 +25,7 @@ from dfs.mount.cache.freshness import NEVER, may_open_at
 from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.commit.abandoned import AbandonedFiles
 from dfs.mount.commit.appenders import Appenders
-from dfs.mount.commit.committer import Committer
+from dfs.mount.commit.calls.committer import Committer
 from dfs.mount.commit.copies import Copies
 from dfs.mount.commit.refusals import Refusals
 from dfs.mount.commit.services import Pods, Services

@@ -520,7 +520,9 @@ def test_too_many_edits_fail_the_truncation_and_lose_no_data(cluster, here, ther
         here.write(handle, b"x", number * 70_000)
     load_checkpoints(cluster)
     with monkeypatch.context() as patch:
-        patch.setattr("dfs.mount.commit.committer.Committer.store_in_trash", Mock(side_effect=errors.NoQuorum("down")))
+        patch.setattr(
+            "dfs.mount.commit.calls.committer.Committer.store_in_trash", Mock(side_effect=errors.NoQuorum("down"))
+        )
         with pytest.raises(errors.NoQuorum):
             here.ask(k.Fsync(handle))
     with pytest.raises(errors.Conflict):

@@ -185,7 +185,7 @@ def test_a_crash_leaves_a_truncation_done_or_undone(failed, other, monkeypatch, 
         has_died = False
         with monkeypatch.context() as patch, suppress(errors.QuotaExceeded):
             patch.setattr(failed.server.committer, "apply", refuse)
-            patch.setattr("dfs.mount.commit.committer.Committer.apply", refuse)  # for the successor
+            patch.setattr("dfs.mount.commit.calls.committer.Committer.apply", refuse)  # for the successor
             has_died = failed.server.dies(monkeypatch, step, request, failed.node)
             unique, failed.server = failed.server.unique, failed.server.successor()
             failed.server.ask(request, failed.node, again=unique)

@@ -53,7 +53,7 @@ class FailedClose:
 
     def lose_version(self):
         with self.monkeypatch.context() as patch:
-            patch.setattr("dfs.mount.commit.revision_checks.is_lost", lambda *_: True)
+            patch.setattr("dfs.mount.commit.calls.revision_checks.is_lost", lambda *_: True)
             (content,) = self.server.filesystem._contents.values()
             content.check_lost()
 

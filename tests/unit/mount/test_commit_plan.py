@@ -6,7 +6,8 @@ import tracemalloc
 import pytest
 
 from dfs.mount.buffers.dirty_ranges import DirtyRanges, Part
-from dfs.mount.commit import commit_plan, shared_chunks
+from dfs.mount.commit import commit_plan
+from dfs.mount.commit.calls import shared_chunks
 from dfs.mount.commit.commit_plan import Rules, Write, changed_spans, plan_safe_writes, plan_writes, uncommitted
 from dfs.net.parts import HOLE_NUMBER, KEPT_NUMBER, NewChunk
 from dfs.rules.ids import ChunkHandle

@@ -13,11 +13,11 @@ from dfs import errors
 from dfs.client.parallel import Cancellation
 from dfs.client.write.upload import NO_CALL
 from dfs.mount.buffers.dirty_ranges import DirtyRanges, Part, Range
+from dfs.mount.commit.calls.revision_checks import RevisionChecks
+from dfs.mount.commit.calls.shared_chunks import store_parts
+from dfs.mount.commit.calls.target import Target
 from dfs.mount.commit.changes import Committed
 from dfs.mount.commit.commit_plan import CONFLICTS_MAX, Write, plan_safe_writes, plan_writes, uncommitted
-from dfs.mount.commit.revision_checks import RevisionChecks
-from dfs.mount.commit.shared_chunks import store_parts
-from dfs.mount.commit.target import Target
 from dfs.mount.remote.client import MountClient
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, NewAttributes, NewChunk, NewExtent

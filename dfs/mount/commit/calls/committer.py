@@ -23,6 +23,10 @@ from dfs import errors, paths
 from dfs.client.write.sources import opened
 from dfs.client.write.upload import NO_CALL
 from dfs.mount.buffers.dirty_ranges import DirtyRanges, Range
+from dfs.mount.commit.calls.content_calls import ContentCalls
+from dfs.mount.commit.calls.replay import Replay
+from dfs.mount.commit.calls.revision_checks import SupersededError
+from dfs.mount.commit.calls.target import Target
 from dfs.mount.commit.changes import Changes, Committed
 from dfs.mount.commit.commit_plan import (
     CONFLICTS_MAX,
@@ -33,12 +37,8 @@ from dfs.mount.commit.commit_plan import (
     rules_for,
     uncommitted,
 )
-from dfs.mount.commit.content_calls import ContentCalls
 from dfs.mount.commit.lost_revisions import is_number_lost
 from dfs.mount.commit.outcome import Facts, Footprint, Outcome, Yielding
-from dfs.mount.commit.replay import Replay
-from dfs.mount.commit.revision_checks import SupersededError
-from dfs.mount.commit.target import Target
 from dfs.mount.commit.truncation.by_edits import commit_truncation
 from dfs.mount.commit.truncation.steps import LateTruncation, Steps, Truncated
 from dfs.mount.handover.local_copies import save_local_copy

@@ -6,9 +6,9 @@ This module collects the facts. `outcome.py` decides what they mean for the chan
 from contextlib import suppress
 
 from dfs import errors
+from dfs.mount.commit.calls.target import Target
 from dfs.mount.commit.lost_revisions import is_lost, lost_error
 from dfs.mount.commit.outcome import Facts, Footprint, Outcome, Yielding, outcome_of
-from dfs.mount.commit.target import Target
 from dfs.mount.remote.client import MountClient
 from dfs.mount.status import GONE
 from dfs.net import messages as m
