@@ -2,6 +2,9 @@
 
 While a pull is unfinished, the target's snapshot `PULL_PROGRESS` has the state after its last commit, so the attempt
 reads the target through that snapshot. If the attempt fails, the next one continues from there (dfs.mirror.puller).
+
+The package's docstring defines *base*, *partial*, *suspect* and *repair*. The *staging directory* holds the pull's
+temporary entries inside the mirror, such as the *drafts* of large files that have arrived in part (dfs.mirror.drafts).
 """
 
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
@@ -27,12 +30,12 @@ from dfs.net import messages as m
 from dfs.net.parts import CallId, FileStatus, Kind
 from dfs.rules.formatting import shell_quote
 
-SAVED_MAX = 100  # of each kind of snapshot that never expires, because a cluster's snapshots are limited
+SAVED_MAX = 100  # `local-changes-*` snapshots, and likewise `lost-at-source-*`; they never expire
 CTIME_AHEAD_MS: Final = 2000  # how far the ctime of a file in a snapshot can be after the snapshot's time
 
 
 class OutdatedError(Exception):
-    """The mirror is no longer in the state that was verified."""
+    """The mirror has changed since its verification, so the list of files to repair may be wrong."""
 
 
 @dataclass(kw_only=True)
@@ -46,7 +49,7 @@ class Attempt:
     wanted: m.IdentifiedSnapshot
     base: Base | None
     damaged: Container[str] | None  # the paths to replace, if this is a repair
-    position: m.Position | None  # of the source, when it had `wanted`
+    position: m.Position | None  # in the source's history; later pulls use it to detect that the source has lost data
     omissions: Omissions
     on_saved: Callable[[str], None]  # receives the name of a new snapshot with local changes
 
@@ -60,7 +63,10 @@ class Attempt:
         return self.damaged is not None
 
     def run(self, origin: m.Origin) -> str:
-        """Return the name of the new snapshot, or of the last one if that is partial or suspect in the same way."""
+        """Pull `wanted`, and return the name of its copy at the target.
+
+        Each pull retries a partial or suspect copy. If that improves nothing, it returns that copy and adds no other.
+        """
         _, root = self.source.differ("", self.wanted.status.name).roots()
         serial = self._begin(origin)
         transfer = self._new_transfer(serial)
@@ -92,9 +98,12 @@ class Attempt:
     # --- beginning
 
     def _begin(self, origin: m.Origin) -> int:
-        """Return the serial of the pull. If others have changed the mirror, first save it in a snapshot."""
+        """Begin the pull. If others have changed the mirror, first save it in a snapshot.
+
+        Return the *serial*, which the next commit must present. It fences any other pull into this mirror.
+        """
         unchanged_names = self._unchanged_states()
-        for name in dict.fromkeys(unchanged_names):
+        for name in dict.fromkeys(unchanged_names):  # without duplicates
             try:
                 return self._begin_from(name, origin)
             except Conflict as error:
@@ -141,6 +150,8 @@ class Attempt:
         if self.is_repair and target.has_rewritten(unchanged_names[0], saved):
             snapshots.remove(target.directory, saved)
             raise OutdatedError  # a restore may have brought back damage
+        # The masters also refuse changes that a pull does not revert, which are not worth a snapshot. If the name is
+        # "", their refusal has already shown that the mirror is not empty.
         has_local_changes = all(not name or target.differs(name, saved) for name in unchanged_names)
         if has_local_changes:
             self.on_saved(saved)
@@ -175,6 +186,7 @@ class Attempt:
     # --- copying
 
     def _mark_damaged(self, transfer: Transfer, damaged: Container[str]) -> None:
+        """Give the damaged files new content IDs, so that they no longer pass for copies of their originals."""
         transfer.apply(mark_damaged(self.target.differ("", m.PULL_PROGRESS), damaged))
         if self.omissions.errors:  # a finished repair would make later pulls trust those files
             raise summary(self.omissions.errors, verb="repair", outcome="the next pull verifies the mirror again")
@@ -216,7 +228,7 @@ class Attempt:
         self.change_count += sum(old.entry.status.kind is Kind.DIRECTORY for old in planner.renames.values())
 
     def _apply_plan(self, transfer: Transfer, planner: Planner) -> None:
-        versioned_prefixes = [
+        versioned_prefixes = [  # relative to the mirror: "a/b/", or "" for the mirror itself
             f"{versioned.path}/".removeprefix(self.target.directory).lstrip("/")
             for versioned in self.target.versioned_below()
         ]
@@ -251,7 +263,7 @@ class Attempt:
         if not self.has_snapshots():
             raise Conflict("a snapshot was removed during the pull")
         if self.omissions.errors:
-            return
+            return  # a partial copy has other totals
         target_root = self.target.core.entry(self.target.path(m.PULL_PROGRESS))
         if _totals(target_root) != _totals(source_root):
             raise Conflict(
@@ -267,7 +279,7 @@ class Attempt:
         if last is None or not self._repeats(last, source_name):
             return None
         if self.history.is_suspect and self.target.has_rewritten(last.status.name, m.PULL_PROGRESS):
-            return None  # some files were repaired
+            return None  # some files were repaired, which `differs` does not detect
         if self.target.differs(last.status.name, m.PULL_PROGRESS):
             return None
         return last

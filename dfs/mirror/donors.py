@@ -1,7 +1,9 @@
 """Choose the cheapest way to store a file, from the versions of it that the target already has. Pure.
 
 The target may have a version at the file's own path, or in the *base*, the snapshot that both clusters have. If either
-has the wanted content, no data is sent. Otherwise only the difference from the version in the base is sent.
+has the wanted content, no data is sent. Otherwise only the difference from the version in the base is sent. The version
+whose bytes the new file shares is its *donor* (see `Write`). The mirror's current files serve as donors through the
+snapshot `PULL_PROGRESS`.
 """
 
 from collections.abc import Sequence
@@ -42,6 +44,7 @@ class FileName:
 
     @property
     def present_links(self) -> Links:
+        """The hard links that change if the present file is replaced."""
         return () if self.present is None else links_of(self.present.status)
 
 
@@ -50,15 +53,18 @@ def cheapest_write(names: Sequence[FileName], base_name: str) -> Write:
     first = names[0]
     write = Write(first.path, first.wanted, first.present_links)
 
+    # The mirror already has the content under one of the names.
     for name in names:
         if _is_copy(name.intact, first.wanted):
             return write._replace(donor=f"{m.PULL_PROGRESS}/{name.path}")
 
+    # The base has the content.
     in_base = [name.earlier for name in names if name.earlier is not None]
     for earlier in in_base:
         if has_same_content(earlier.entry, first.wanted):
             return write._replace(donor=f"{base_name}/{earlier.path}")
 
+    # The base has another version, from which only the difference is sent.
     present = first.intact
     for earlier in in_base:
         if earlier.entry.status.extent_count:

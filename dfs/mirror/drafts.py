@@ -1,4 +1,4 @@
-"""Keep track of *drafts*: the beginnings of files that take several batches.
+"""Keep track of *drafts*: the parts that have arrived of files that a pull needs several commits to copy.
 
 A draft grows in the *staging directory*, which the pull creates at the top of the mirror. It is named after the content
 ID of its original, and an extended attribute records the original's revision and path. After an interruption, the next
@@ -48,7 +48,12 @@ class Drafts:
         self._classify(source, snapshot)
 
     def _classify(self, source: Site, snapshot: str) -> None:
-        """Decide for each stored draft whether it is continued, compared or removed."""
+        """Decide what becomes of each draft that earlier pulls have left.
+
+        - It is continued if its original still has the same revision.
+        - It is compared with the changed original if it is longer than all newer drafts, and so has bytes they lack.
+        - Otherwise it is removed.
+        """
         longest: defaultdict[str, int] = defaultdict(int)  # the size of the longest useful draft, by original path
         newest_first = sorted(self._stored(), key=lambda draft: draft.revision, reverse=True)
         for entry, revision, original_path in newest_first:
@@ -58,7 +63,7 @@ class Drafts:
             original = source.status(snapshot, original_path) if is_valid else None
             if original is not None and original.version == revision and size < original.size:
                 self._sizes[name] = size
-            elif original is not None and size > longest[original_path]:  # it reaches further than the newer drafts
+            elif original is not None and size > longest[original_path]:
                 donor = m.Donor(f"{m.PULL_PROGRESS}/{self.directory}/{name}", entry.content_id)
                 self._earlier[original_path].append(Basis(donor, size))
             else:
@@ -87,7 +92,8 @@ class Drafts:
         """Return the draft for a file. Only one file can continue a draft, so a second call finds it empty."""
         content_id = write.entry.content_id
         name = str(content_id)
-        # The file may have been renamed, so that its draft passed for an earlier revision of the file at its old path.
+        # If the source has renamed `a` to `b` and created another `a`, `_classify` took the draft of `b` for an earlier
+        # revision of `a`. The content ID shows that it can be continued.
         for bases in self._earlier.values():
             own_drafts = [basis for basis in bases if basis.donor.content_id == content_id]
             for basis in own_drafts:

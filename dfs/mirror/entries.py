@@ -8,7 +8,7 @@ from dfs.net.stamps import PAST_XATTR, STAMP_XATTR
 
 
 def attributes_of(status: FileStatus) -> NewAttributes:
-    """Return the attributes that a mirror keeps."""
+    """Return the attributes that a mirror keeps. Those named `trusted.*` belong to one cluster, and are not copied."""
     mtime_us, mtime_rest_ns = split_time(status.mtime_ns)
     xattrs = [(name, value) for name, value in status.xattrs if not name.startswith(TRUSTED_XATTRS)]
     return NewAttributes(
@@ -22,6 +22,7 @@ def attributes_of(status: FileStatus) -> NewAttributes:
 
 
 def has_same_content(first: m.DiffEntry, second: m.DiffEntry) -> bool:
+    """Compare without reading data: a pulled file has the content ID of its original until it is written."""
     return (
         first.content_id == second.content_id
         and first.status.size == second.status.size

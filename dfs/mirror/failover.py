@@ -1,4 +1,8 @@
-"""`promote`: end a mirror, so that its directory can take the place of the source."""
+"""`promote`: end a mirror, so that its directory can take the place of the source.
+
+An unfinished pull leaves a mixture of two snapshots in the directory, and a snapshot of that mixture, `PULL_PROGRESS`.
+The promotion then restores the state before that pull.
+"""
 
 from dataclasses import dataclass, replace
 
@@ -14,7 +18,10 @@ from dfs.rules.formatting import shell_quote
 
 @dataclass(frozen=True, slots=True)
 class Promotion:
-    """The result of `promote`. If `snapshot` and `rolled_back_to` are both empty, the directory is incomplete."""
+    """The result of `promote`.
+
+    If `snapshot` and `rolled_back_to` are both empty, the directory has only what an unfinished pull has copied.
+    """
 
     snapshot: str  # the last one that was pulled
     taken_ms: int  # when the source took it
@@ -59,7 +66,10 @@ def _state_before_pull(history: History) -> str:
 
 
 def _roll_back(site: Site, history: History, previous: str) -> tuple[str, str]:
-    """Revert an unfinished pull to the snapshot `previous`, and return `Promotion.rolled_back_to` and `saved`."""
+    """Revert an unfinished pull to the snapshot `previous`, and return `Promotion.rolled_back_to` and `saved`.
+
+    The restore first saves the directory in a new snapshot, which stays only if it has something that no other has.
+    """
     snapshots = site.client.snapshots
     restored_by_user = _restored_snapshot(site, history, previous)
     rolled_back_to = restored_by_user or previous

@@ -26,9 +26,9 @@ def check_sites(source: Site, target: Site) -> None:
 
 
 def check_versioned(target: Site) -> None:
-    """Check that the target is not inside a versioned directory, and has none with object lock.
+    """Check that the target is not inside a versioned directory, and contains none with object lock.
 
-    The masters check this too, but only after the pull has created the directory or kept a lost state.
+    The masters check this too when the pull begins, but by then it may have created the directory or a snapshot.
     """
     above = target.versioned_above()
     if above is not None:
@@ -48,7 +48,10 @@ def check_not_nested(target: Site) -> None:
 
 
 def check_related(source: Site, snapshot: str, target: Site) -> None:
-    """Check that a directory that is not a mirror yet is empty, or could be an earlier copy of the source."""
+    """Check that a directory that is not a mirror yet is empty, or could be an earlier copy of the source.
+
+    One top-level name in common suffices. The aim is to catch a mistyped target, whose files the pull would remove.
+    """
     target_names = {entry.path for entry in target.client.list(target.directory, limit=m.LIST_LIMIT_MAX)}
     if not target_names:
         return

@@ -6,7 +6,10 @@ The planner collects the names of each such file while it walks the tree. Afterw
    the names that have changed. If it may have missed one, the pull must compare the whole tree afterwards.
 2. Can a file of the target be kept? It must have the wanted content, and must not stand for another file of the source.
    If there is none, the file is written under its first name.
-3. Which names need a `LINK`? Those that do not lead to the kept or written file, and those whose version stamps differ.
+3. Which names need a `LINK`? Those that do not lead to the kept or written file, and those whose *stamps* differ. These
+   are the attributes with the version ID in a versioned directory. Each name has its own, and a `LINK` sets them.
+
+A name is *matching* if the target already has the wanted content and attributes there, apart from the stamps.
 """
 
 from collections import defaultdict
@@ -14,7 +17,7 @@ from collections.abc import Iterator, Sequence
 
 from dfs.mirror.donors import FileName, cheapest_write
 from dfs.mirror.entries import is_equal, stamps_of, without_stamps
-from dfs.mirror.steps import Edit, Step
+from dfs.mirror.steps import Edit, Step, links_of_source
 from dfs.net import messages as m
 from dfs.net.parts import FileStatus, NewAttributes
 
@@ -23,9 +26,9 @@ class HardLinks:
     """The files with hard links of one plan. The arguments describe its base; see `dfs.mirror.plan.Planner`."""
 
     def __init__(self, *, base_name: str, base_us: int, is_base_partial: bool) -> None:
-        self._base_name = base_name
-        self._base_us = base_us
-        self._is_base_partial = is_base_partial
+        self._base_name = base_name  # "" if the plan has no base, and so compares the whole tree
+        self._base_us = base_us  # a file with a later ctime has changed since the base
+        self._is_base_partial = is_base_partial  # the target's copy of the base lacks some entries
         self._names: defaultdict[int, list[FileName]] = defaultdict(list)  # by the source's inode
         self._claimed_inodes: set[int] = set()  # of the target; each is kept for one file of the source
         self.needs_full_comparison = False  # only a plan without a base can find all names of some file
@@ -65,13 +68,13 @@ class HardLinks:
     def _may_have_missed_names(self, source_file: FileStatus, names: Sequence[FileName]) -> bool:
         """Return whether a file may have other names that the comparison with the base did not show.
 
-        A change of the file itself shows under all its names. If the file has not changed, these names may have arrived
-        with their directory.
+        A change of the file itself shows under all its names, so any others are outside the mirrored directory. But an
+        unchanged file shows only under its new names: for example, those in a directory that was moved in.
         """
         if not self._base_name or len(names) >= source_file.link_count:
             return False
         if any(name.has_base_inode for name in names):
-            return False  # the name is the same, so it is the file that has changed
+            return False  # this name has the same inode as in the base, so it shows because the file has changed
         has_changed_by_ctime = source_file.ctime_us > self._base_us and not self._is_base_partial
         return not has_changed_by_ctime
 
@@ -79,7 +82,8 @@ class HardLinks:
         """Return those of the matching names that lead to the file to keep, or none."""
         if untouched := [name for name in matching if name.is_untouched]:
             return untouched
-        # An interrupted pull may have stored the file under names that the base lacks.
+        # An interrupted pull may have stored the file under names that the base lacks. It is kept only if it has no
+        # further names, because those may belong to another file of the source.
         new_names = [name for name in matching if name.earlier is None]
         if not new_names:
             return []
@@ -121,5 +125,4 @@ def _link(name: FileName, file_path: str, source_file: FileStatus) -> Edit:
     """Return the step that makes a name a hard link to the file at `file_path`, and sets its stamps."""
     stamps = NewAttributes(xattrs=stamps_of(name.wanted))
     change = m.PulledChange(action=m.PullAction.LINK, path=name.path, source=file_path, attributes=stamps)
-    source_links = ((-source_file.inode, source_file.link_count),)  # see `Links` for the sign
-    return Edit(change, source_links + name.present_links)
+    return Edit(change, links_of_source(source_file) + name.present_links)

@@ -2,7 +2,8 @@
 
 A snapshot's ID is a hash of its name, time, root inode and totals, and its copy in a mirror has the same ID. A pulled
 snapshot also has an *origin*, whose serial orders the pulls. It is *partial* if the pull has omitted entries; its ID
-then has a suffix. It is *suspect* if it may have damaged files.
+then has a suffix. It is *suspect* if it may have damaged files. The *base* is the newest snapshot that both clusters
+have, and a pull sends only the differences from it. `PULL_PROGRESS` is the snapshot of a pull that has not finished.
 """
 
 import re
@@ -15,11 +16,11 @@ from dfs.net import messages as m
 HOUR_MS: Final = 3_600_000
 DAY_MS: Final = 24 * HOUR_MS
 WEEK_MS: Final = 7 * DAY_MS
-MONDAY_MS: Final = 4 * DAY_MS  # the first Monday of 1970
+MONDAY_MS: Final = 4 * DAY_MS  # the first Monday of 1970, so that weeks begin on Mondays
 GAPS_MAX: Final = 20  # snapshots that are kept because a later one lacks an entry
 IDLE_PERIODS_MAX: Final = 2  # a schedule that has taken no snapshot for more of its periods has ended
-_SCHEDULED: Final = re.compile(r"(?P<period>.+)-[0-9]{8}-[0-9]{4}(\.[0-9]+)?")
-_SAVED: Final = (m.LOCAL_CHANGES, m.LOST_AT_SOURCE)
+_SCHEDULED: Final = re.compile(r"(?P<period>.+)-[0-9]{8}-[0-9]{4}(\.[0-9]+)?")  # such as daily-20260131-0000
+_SAVED: Final = (m.LOCAL_CHANGES, m.LOST_AT_SOURCE)  # prefixes of the snapshots that save what a pull would destroy
 _STEM_MAX: Final = 60  # characters of a name that leave room for a suffix
 
 
@@ -31,7 +32,7 @@ class Base(NamedTuple):
 
     @property
     def lacking(self) -> frozenset[str]:
-        """The paths at which the target's snapshot differs from the source's."""
+        """The paths that the target's snapshot omits, if it is a partial copy of the source's."""
         if self.source.snapshot_id == self.target.snapshot_id:
             return frozenset()
         return _missing_paths(self.target)
@@ -138,6 +139,7 @@ class History:
         older = at_source[:-1]
         interrupted = [snapshot for snapshot in older if snapshot.snapshot_id == self.unfinished_id]
 
+        # A stage must not take the mirror back in time: it follows all that the mirror holds, and the last pull.
         held_ids = {original_id(snapshot) for snapshot in self.complete()}
         held_indexes = [index for index, snapshot in enumerate(at_source) if snapshot.snapshot_id in held_ids]
         after_last_held = older[max(held_indexes, default=-1) + 1 :]
@@ -151,7 +153,7 @@ class History:
         return interrupted + scheduled
 
     def current_copy(self, wanted: m.IdentifiedSnapshot, source_name: str) -> m.IdentifiedSnapshot | None:
-        """Return the copy of a source's snapshot, if that leaves a pull nothing to do."""
+        """Return the full, trusted copy of `wanted`, unless the mirror needs a pull even though it has one."""
         origin = self.origin
         if origin is None or origin.is_promoted or origin.source != source_name:
             return None
@@ -180,7 +182,7 @@ class History:
         for snapshot in trusted:
             if snapshot.notes.missing_count == len(snapshot.notes.missing):
                 bases[original_id(snapshot)] = snapshot
-        for snapshot in trusted:
+        for snapshot in trusted:  # a full copy replaces a stand-in
             bases[snapshot.snapshot_id] = snapshot
         return bases
 
@@ -190,7 +192,7 @@ class History:
         """Return the snapshots whose state the source may have lost.
 
         The candidates are those with the last pulled version of some entry. A candidate is confirmed if the source has
-        it, or has a later snapshot that was taken in this directory.
+        it, or has a later snapshot that was taken in this directory, as it does after a failover and a pull back.
         """
         source_ids = {snapshot.snapshot_id for snapshot in source.complete()}
         confirmed_times_ms = [
@@ -211,8 +213,9 @@ class History:
     def _before_gaps(self) -> list[m.IdentifiedSnapshot]:
         """While the mirror is partial, return the last snapshot before each gap. It may have the only intact copy.
 
-        A *gap* begins with a snapshot that lacks an entry which its predecessor has. Of too many gaps, those whose
-        entry is still missing under the same path are preferred, and then the oldest.
+        A *gap* begins with a snapshot that lacks an entry which its predecessor has. For example, if the source loses a
+        file on Tuesday, all later pulls omit it, and Monday's snapshot must not expire. Of more than `GAPS_MAX` gaps,
+        those whose entry is still missing under the same path are preferred, and then the oldest.
         """
         pulled = self.pulled()
         still_missing: list[m.IdentifiedSnapshot] = []  # both lists have the newest first

@@ -1,7 +1,11 @@
 """Turn the steps of a plan into *items*: changes of bounded size, each with the ranges of the source that it needs.
 
-A file is first described as a sequence of *runs*: data to send, holes, and bytes that the target already has. If the
-runs exceed one batch, the file takes several items. All but the last extend a draft (dfs.mirror.drafts).
+A file is first described as a sequence of *runs*: data to send, holes, and bytes that the target already has. The
+latter come from the file's *donor*, a file at the target whose equal ranges the source's masters can list, or from a
+*basis*, a file at the target that must be compared block by block (dfs.mirror.reuse).
+
+A *batch* is what one request commits (dfs.mirror.transfer). If the runs exceed one batch, the file takes several items.
+All but the last extend a temporary file, its *draft* (dfs.mirror.drafts), and the last moves that into place.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -29,7 +33,7 @@ JOINED_SIZE_MAX: Final = 64 * 1024 * 1024  # bytes that are compared before they
 EXTENTS_PER_CHANGE: Final = 2 * KEPT_EXTENTS_MAX
 SIZE_PER_WEIGHT: Final = 512  # this many bytes of paths and attributes weigh as much as an ordinary change
 RUNS_PER_WEIGHT: Final = 2  # and so do this many runs
-DATA: Final = 0  # the chunk number of data that is sent, because a batch has only one chunk
+DATA: Final = 0  # the `Run.number` of data that is sent: the index of the batch's only chunk
 
 
 class Run(NamedTuple):
@@ -66,7 +70,7 @@ class Item(NamedTuple):
 
     @property
     def weight(self) -> int:
-        """Estimate the masters' work and the size in the log, without the hard links. An ordinary change has 1."""
+        """The cost for the masters and their log, which limits a batch. An ordinary change has 1; `links` are extra."""
         change = self.change
         size = len(change.path) + len(change.source) + len(change.donor) + len(change.link)
         donors = {run.donor for run in self.runs if run.donor is not None}
@@ -89,7 +93,7 @@ class Divider:
     base_path: str  # at the source, of the base; "" if there is none
     drafts: Drafts
     matcher: Matcher
-    batch_size: int
+    batch_size: int  # bytes
 
     def items(self, write: Write) -> Iterator[Item]:
         """Yield the items that store a file, and then those that remove the drafts of its earlier revisions."""
@@ -115,7 +119,7 @@ class Divider:
         change = m.PulledChange(
             action=m.PullAction.FILE,
             path=write.path if is_last else draft_path,
-            source="" if is_first else draft_path,
+            source="" if is_first else draft_path,  # the masters append the runs to this file, and move it to `path`
             attributes=attributes_of(status) if is_last else draft_attributes(write),
             link=status.link,
             content_id=write.entry.content_id,
@@ -150,7 +154,7 @@ class Divider:
         changed = self._changed_runs(write, start)
         offset = start
         for run in _joined(self._reusing(write, changed, bases)):
-            if offset < run.span.start:
+            if offset < run.span.start:  # the donor has the bytes between the changed runs
                 yield Run(KEPT_NUMBER, range(offset, run.span.start))
             offset = run.span.stop
             piece_size = self.batch_size if run.number == DATA else len(run.span)

@@ -1,8 +1,8 @@
 """Record the entries that a pull leaves out, so that their failure does not stop the rest. Pure.
 
-An entry is omitted if the source has lost its data, it exceeds a quota of the target, or its path is too long for a
-snapshot. The snapshot keeps any earlier version of it, and can be used for a failover. A quota needs room for both the
-old and the new files of a pull.
+An entry is omitted if the source has lost its data, its path is too long for a snapshot, or it exceeds a quota of the
+target, which must have room for both the old and the new files of a pull. The pull still finishes. Its snapshot keeps
+any earlier version of the entry, lists what it lacks, and can be used for a failover.
 """
 
 from collections.abc import Mapping
@@ -22,7 +22,7 @@ _REASONS_MAX: Final = 10  # the other entries record only their paths
 
 
 class Omissions:
-    """The errors by relative path. A directory stands for its contents."""
+    """The entries that one attempt has left out, with their errors, by path. A directory stands for its contents."""
 
     def __init__(self) -> None:
         self.errors: dict[str, errors.DfsError] = {}
@@ -54,7 +54,7 @@ class Omissions:
         self.errors[path] = error
 
     def inherit(self, notes: m.PullNotes) -> None:
-        """Add what the source's snapshot lacks, if it was pulled itself."""
+        """Add what the source's snapshot lacks, which is possible if the source is itself a mirror."""
         for entry in notes.missing:
             self.errors.setdefault(entry.path, errors.ChunkNotFound("the source is a mirror that lacks it"))
         self._unlisted_count = notes.missing_count - len(notes.missing)

@@ -31,7 +31,7 @@ def prefixes(path: str) -> Iterator[str]:
 
 
 def find_renames(source: Differ, lacking: Collection[str] = ()) -> dict[str, Located]:
-    """Return the entry in the base for each path that the source has renamed something to, unless it is `lacking`."""
+    """Return the source's renames as {new path: entry in the base}, except for entries at or below `lacking` paths."""
     renames: dict[str, Located] = {}
     for old, new, is_renamed in with_renames(source, prefers_names=False):
         if not is_renamed or old is None or new is None:
@@ -42,7 +42,11 @@ def find_renames(source: Differ, lacking: Collection[str] = ()) -> dict[str, Loc
 
 
 def move_directories(renames: Mapping[str, Located], base_name: str, staging: str, serial: int) -> Iterator[Step]:
-    """Yield the steps that repeat the renames of directories. They pass through `staging`, because they can cycle."""
+    """Yield the steps that repeat the renames of directories.
+
+    Renames can form a cycle, as when two directories swap names, so all are first moved into the directory `staging`.
+    `serial` keeps their temporary names apart from those that an interrupted pull has left there.
+    """
     new_paths = sorted(path for path, old in renames.items() if is_directory(old.entry))
     if not new_paths:
         return
@@ -97,7 +101,7 @@ class Planner:
     lacking: Collection[str] = ()  # paths at which the target's base is no copy of the source's
 
     def __post_init__(self) -> None:
-        self._next_level: list[_Directory] = []
+        self._next_level: list[_Directory] = []  # the subdirectories found so far in the level that is being compared
         self._hard_links = HardLinks(base_name=self.base_name, base_us=self.base_us, is_base_partial=bool(self.lacking))
 
     @property
@@ -127,7 +131,7 @@ class Planner:
         }
         for directory, change in self._changes(level):
             if self._is_lacking(directory, change.name):
-                continue
+                continue  # it stays in `unvisited`, for `_visit_lacking`
             if directory in unvisited:
                 unvisited[directory].discard(change.name)
             yield from self._reconcile(directory, change)
@@ -177,7 +181,7 @@ class Planner:
         if wanted is None:
             return
 
-        earlier = self.renames.get(path)
+        earlier = self.renames.get(path)  # the entry's predecessor in the base
         if earlier is None and change.in_base is not None and _has_same_kind(change.in_base, wanted):
             earlier = Located(child(parent.base_path, change.name), change.in_base)
 
@@ -203,7 +207,8 @@ class Planner:
             if is_changed_at_source:
                 self._hard_links.add(name)  # its steps follow the walk, when the other names are known
                 return
-            self._hard_links.needs_full_comparison = True  # the source's differences do not show the other names
+            # Only the target has changed this name, so the source's differences do not show the file's other names.
+            self._hard_links.needs_full_comparison = True
         # A file with hard links at the target is stored again, even if it is current, to detach it from those.
         must_detach = bool(name.present_links) and not name.is_untouched
         if must_detach or not name.is_current:

@@ -3,6 +3,9 @@
 A pull copies the source's newest snapshot. It first copies some older ones, the *stages* (see `History.stages`). Each
 snapshot takes one or more attempts (dfs.mirror.attempt). An attempt is *overtaken* if a client writes to the mirror, or
 if a snapshot that it reads is removed. It is then repeated with the snapshots that exist by then.
+
+If asked to, or if the mirror is *suspect* (it may have damaged files), the pull then compares the copy with its
+original (dfs.mirror.verification). A *repair* is a further series of attempts that replaces the files that differ.
 """
 
 from collections.abc import Mapping
@@ -38,6 +41,7 @@ STAGES_MAX: Final = 8  # per pull; on a slow link, new ones can appear as fast a
 VERIFICATIONS_MAX: Final = 3  # one is repeated if the mirror has changed before its repair
 SAVED_PER_PULL_MAX: Final = 3  # with more local changes than this during one pull, a client is still writing
 _NUMBER_LIMIT: Final = 1 << 53  # the rate and the settings must be below this
+# The errors that an overtaken attempt can raise.
 _OVERTAKEN: Final = (errors.Conflict, errors.NotFound, errors.NotADirectory, errors.IsADirectory)
 # The errors that any other snapshot would meet too.
 _GENERAL: Final = (errors.Fenced, errors.NoQuorum, errors.OutcomeUnknown, ConnectionError, TimeoutError)
@@ -184,8 +188,10 @@ class _Series:
     """The state of a series of attempts, which ends when the target has the source's newest snapshot."""
 
     damage: _Damage | None  # set if the series is a repair
-    verified: str  # the snapshot that must still be the mirror's latest; "" once the damage is marked, or without any
-    uses_base: bool
+    # In a repair, the snapshot in which `damage` was found, and which must still be the mirror's latest. "" in other
+    # series, and once an attempt has marked the damaged files, because any pull then replaces them.
+    verified: str
+    uses_base: bool  # false in a repair, and after an attempt with the base has failed for no other apparent reason
     attempt_count: int = 0
     tried_stages: set[str] = field(default_factory=set)  # by ID
 
@@ -201,7 +207,7 @@ class _Puller:
         self._reader = SourceReader(source.core, rate, events.received)
         self._source_name = f"{source.client.access.cluster}:{source.directory}"
         self._result = PullResult()
-        self._forced_serial = 0  # the serial of the mirror's state that `force` was given for
+        self._forced_serial = 0  # `force` applies only to the mirror's state with this serial, not to a later promotion
         self._was_suspect = False  # the mirror, before the last attempt
         self._is_suspect = False  # the mirror, after the last attempt
         self._omissions = Omissions()  # of the last attempt
@@ -235,7 +241,7 @@ class _Puller:
             if verify or self._is_suspect:
                 source_history, unverified = self._verify_and_repair(source_history)
         except errors.Fenced:
-            raise
+            raise  # this pull no longer controls the mirror, so it must not remove snapshots
         except errors.DfsError:
             with suppress(errors.DfsError):
                 self._apply_settings(source_history)  # or a repair that keeps failing would stop retention
@@ -287,7 +293,10 @@ class _Puller:
         return history
 
     def _keep_lost(self, source_history: History, target_history: History) -> None:
-        """Keep what the source has lost since it was pulled, before a pull deletes it and retention forgets it."""
+        """Keep the pulled states that the source has lost, for example because it was restored from an older backup.
+
+        The mirror may have the only copy. This pull would revert it, and its snapshot would eventually expire.
+        """
         for snapshot in target_history.unconfirmed(source_history):
             position = snapshot.notes.position
             if position is None or not self._source.has_lost(position):
@@ -455,12 +464,13 @@ class _Puller:
             result.differences = tuple(sorted(differing.union(result.differences)))
             if not differing and not self._is_suspect:
                 return source_history, verification.unreadable
+            # Damage that an earlier pull has found may be in the entries that could not be compared this time.
             unverified = [*verification.unreadable, *self._omissions.errors] if self._was_suspect else []
             damage = _Damage(result.snapshot, differing, frozenset(unverified))
             try:
                 return self._pull(damage), verification.unreadable
             except OutdatedError:
-                source_history = self._pull()
+                source_history = self._pull()  # catch up, and verify again
         advice = "stop the other pulls, and the clients that write to it"
         raise errors.Conflict(f"{shown(self._target.directory)} keeps changing during its repair; {advice}")
 

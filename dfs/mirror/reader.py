@@ -1,4 +1,9 @@
-"""Read files of the source in slices, and count the bytes."""
+"""Read the file data that a pull needs from the source cluster, and count the bytes.
+
+A read of a chunk whose servers are all down fails only after a timeout, and with the same error as a broken link. The
+reader then asks the source's masters. If they know no live replica, it raises `ChunkNotFound`, so that the pull omits
+that file and continues. From then on it checks the replicas before each read, to avoid further timeouts.
+"""
 
 import threading
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
@@ -36,7 +41,7 @@ class SourceReader:
         self._lock = threading.Lock()  # for `received_size` and `progress`
         self.slice_size = _slice_size(rate)
         self.received_size = 0
-        self._has_lost_chunks = False  # after one timeout, chunks without a live replica fail at once
+        self._has_lost_chunks = False  # a chunk without a live replica was found
 
     def read_files(self, files: Mapping[str, FileStatus], cancellation: Cancellation) -> Generator[bytes | DfsError]:
         """Yield the content or the error of each of some small files, in order."""
@@ -67,17 +72,14 @@ class SourceReader:
 
     @contextmanager
     def _reading(self, path: str, status: FileStatus, ranges: Sequence[range]) -> Iterator[DfsFile]:
-        """Open a file for reading some ranges, and tell a lost chunk from a failure of the link.
-
-        Both appear as a network error. If the source's masters know no live replica, raise `ChunkNotFound` instead.
-        """
+        """Open a file for reading some ranges. Turn a network error into `ChunkNotFound` if a chunk is lost."""
         try:
             with self.open(path, status, ranges[0]) as file:
                 if self._has_lost_chunks:
                     self._require_replicas(path, file, ranges)
                 yield file
         except (ConnectionFailed, DeadlineExceeded, ChunkNotFound) as error:
-            if "handle" in error.details:  # the request was for a chunk
+            if "handle" in error.details:  # the request was for a chunk; open the file again for its current replicas
                 with self.open(path, status, ranges[0]) as file:
                     self._require_replicas(path, file, ranges)
             raise
@@ -131,12 +133,12 @@ def cut(ranges: Iterable[range], size_max: int) -> Iterator[range]:
 
 
 def is_hole(located: Located) -> bool:
-    return not any(located.extent.handle)
+    return not any(located.extent.handle)  # the handle of a hole is all zeros
 
 
 def _is_unavailable(located: Located) -> bool:
     """Return whether an extent needs a chunk server, and none with its chunk is alive."""
-    if is_hole(located) or located.extent.content:
+    if is_hole(located) or located.extent.content:  # inline data comes from the masters
         return False
     return not any(replica.is_alive for replica in located.replicas)
 

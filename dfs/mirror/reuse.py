@@ -3,8 +3,8 @@
 The source may no longer have that revision, so its masters cannot list the differences. Instead, its chunk servers send
 digests of the file, and the pull compares them with the target's bytes. A block whose comparison fails is sent.
 
-The digests are SHA-256, one per 64 KiB block. A CRC would be no proof of equality, and a key gets none for a packed
-file.
+The digests are SHA-256, one per 64 KiB block. The stored CRCs would be no proof of equality, and are hidden from an
+access key if the file shares its chunk with others.
 """
 
 from collections import defaultdict
@@ -54,7 +54,10 @@ class Matcher:
     def divide(
         self, path: str, status: FileStatus, ranges: Iterable[range], basis: Basis
     ) -> Iterator[tuple[range, bool]]:
-        """Divide ranges of the source's file, which `basis` covers, and yield whether each part is equal there."""
+        """Divide ranges of the source's file into parts, and yield each with whether `basis` has the same bytes there.
+
+        The ranges must end within `basis.size`.
+        """
         blocks = cut(ranges, BLOCK_SIZE)
         groups = grouped(blocks, len, m.RANGES_SIZE_MAX, m.RANGES_MAX)
         compared = in_order(
@@ -107,7 +110,10 @@ class Matcher:
         return {}
 
     def _target_digests(self, donor: m.Donor, parts: Sequence[range]) -> dict[range, bytes]:
-        """Read the parts of a donor that have no hole, and return their digests. A donor that has failed is skipped."""
+        """Read parts of a donor, and return their digests. A donor that has failed once is skipped.
+
+        Parts with a hole are skipped too: the source has data there, and a copy must have the holes of its original.
+        """
         path = paths.join(self._target.directory, f"{paths.SNAPSHOTS}/{donor.path}")
         if not parts or self._failure_counts.get(path):
             return {}

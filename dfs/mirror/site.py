@@ -66,10 +66,10 @@ class Site:
     def versioned_above(self) -> m.VersioningStatus | None:
         """Return the versioned directory above this one, if any.
 
-        Its path does not tell whether it is above, because an access key sees it under the key's own directory.
+        Comparing paths would not work, because an access key is shown that directory under the key's own directory.
         """
         effective = self.client.versioning.effective(self.directory)
-        if effective is None or self.versioned_below():
+        if effective is None or self.versioned_below():  # versioned directories do not nest, so it is this one
             return None
         return effective
 
@@ -93,7 +93,10 @@ class Site:
         return True
 
     def has_rewritten(self, old: str, new: str) -> bool:
-        """Return whether a file was stored again between two snapshots. `differs` misses a repaired one."""
+        """Return whether a file was stored again between two snapshots.
+
+        `differs` misses a repaired file, which has the same content ID and attributes as before, but a new revision.
+        """
         for _, before, after in by_path(self.differ(old, new)):
             old_revision = 0 if before is None else before.status.version
             if after is not None and after.status.version != old_revision:

@@ -48,7 +48,9 @@ class Transfer:
     omissions: Omissions
     replication: int
     serial: int  # from the last reply of the target's masters; the next request must have it
-    checks_quotas: bool  # before it reads a file; this is set once an entry was left out
+    # Whether to ask the target if a file fits its quotas before reading it. That takes a request per file, so it is
+    # done only if the last pull has omitted an entry, or the masters have refused a change of this one.
+    checks_quotas: bool
 
     def apply(self, steps: Iterable[Step], *, are_optional: bool = False) -> None:
         """Return when all steps are committed or left out. Optional steps only save work, so they may fail."""
@@ -85,14 +87,16 @@ class Transfer:
                 if write.path in self.omissions:  # an earlier batch has failed meanwhile
                     return
                 yield item
-        except ENTRY_ERRORS as error:  # it is recorded in order, because a directory above may fail first
+        except ENTRY_ERRORS as error:
+            # The error travels with the batch, so that it is not recorded if an earlier batch omits a directory above.
             yield Item(m.PulledChange(m.PullAction.FILE, write.path), owner=write.path, error=error)
 
     def _check_quota(self, write: Write) -> None:
         """Raise `QuotaExceeded` for a file that would be sent in vain."""
         size = write.entry.status.size
+        # A large new file is checked at the path of its draft, so that the bytes which have arrived do not count twice.
         if size > self.divider.batch_size and write.present is None:
-            path = f"{self.divider.drafts.directory}/{write.entry.content_id}"  # its draft may use quota already
+            path = f"{self.divider.drafts.directory}/{write.entry.content_id}"
         else:
             path = write.path
         request = m.CheckPut(
@@ -106,7 +110,7 @@ class Transfer:
             self.target.core.ask(request, m.Done)
         except QuotaExceeded:
             raise
-        except DfsError:  # earlier steps may not be committed yet
+        except DfsError:  # for example, the step that creates the parent directory may not be committed yet
             return
 
     def _batches(self, items: Iterable[Item]) -> Iterator[list[Item]]:
@@ -176,6 +180,7 @@ class Transfer:
     # --- commits
 
     def _commit(self, batch: Sequence[_Stored], chunks: tuple[NewChunk, ...]) -> None:
+        """Commit a batch with its chunk, and record the items that fail as omissions."""
         sent = self._omit_failed(batch)
         donor_numbers: dict[m.Donor, int] = {}
         changes = tuple(_with_extents(stored, donor_numbers) for stored in sent)
@@ -186,12 +191,12 @@ class Transfer:
             changes=changes,
             chunks=(),
             replication=self.replication,
-            goes_on=True,
+            goes_on=True,  # a refused change does not stop the others
             donors=tuple(donor_numbers),
         )
         reply = self.target.core.upload.commit(request, chunks, m.PullReply)
         self.serial = reply.serial
-        if refused_drafts := self._omit_refused(sent, reply):  # they would take the room of other files
+        if refused_drafts := self._omit_refused(sent, reply):  # they would use up quota that other files need
             removals = [_Stored(edit_item(removal(path), owner=None)) for path in refused_drafts]
             self._commit(removals, chunks=())
 
@@ -200,7 +205,7 @@ class Transfer:
         remaining = []
         for stored in batch:
             item = stored.item
-            error = item.error or self.omissions.cause(item.change.source)  # a hard link follows its file
+            error = item.error or self.omissions.cause(item.change.source)  # a link to an omitted file is omitted too
             if item.owner is not None and error is not None:
                 self.omissions.add(item.owner, error)
             if item.owner not in self.omissions:
@@ -246,7 +251,8 @@ def _copy_into(buffer: memoryview, pieces: Iterable[bytes | DfsError]) -> int:
 def _with_extents(stored: _Stored, donor_numbers: dict[m.Donor, int]) -> m.PulledChange:
     """Return an item's change with an extent for each run. Add the donors of the runs to `donor_numbers`.
 
-    In an extent that is kept from a donor, `offset` is the number of that donor; see `PulledChange`.
+    In an extent that is kept from a donor, `offset` selects the donor: 0 is that of the change, and 1 is the first in
+    `ApplyPull.donors`.
     """
     change = stored.item.change
     extents = list(change.extents)

@@ -1,9 +1,11 @@
 """Compare a pulled snapshot with its original in full, without relying on content IDs.
 
-A pull verifies if it has `--verify`, if the mirror is suspect, or if the new snapshot has a chunk that is known to be
-damaged. A mirror stays suspect until a repair has finished. A repair gives the damaged files new content IDs, so that
-any later pull replaces them. Earlier snapshots are not repaired. Files that were moved into a mirror are checked only
-by `--verify`.
+A pull otherwise trusts any file that has the content ID of its original, so it does not notice damage at the target. It
+verifies if it has `--verify`, if the new snapshot has a chunk that is known to be damaged, or if the mirror is
+*suspect*: damage was found, and no repair has finished since. Files that were moved into a mirror are checked only by
+`--verify`.
+
+This module only finds the paths that differ. dfs.mirror.puller then repairs them, but not in earlier snapshots.
 """
 
 import heapq
@@ -81,7 +83,7 @@ class Verification:
         _, copy_status = self._copy.roots()
         if _metadata(original_status) != _metadata(copy_status):
             self._record(".")
-        self._record(*known_damage(self._target, self._copy_root, omitted))  # a read would wait for their repair
+        self._record(*known_damage(self._target, self._copy_root, omitted))  # these files are then not read
         files = self._compare_entries(omitted)
         for group in grouped(files, lambda file: file.status.size, PACK_SIZE, LOCATE_FILES_MAX):
             self._compare_contents({file.path: file.status for file in group})
@@ -101,7 +103,7 @@ class Verification:
         for path, group in groupby(merged, key=lambda entry: entry.path):
             entries = list(group)  # the original and its copy, unless one of them is absent
             if omitted.errors and (path in omitted or path.startswith(STAGING_PREFIX)):
-                continue
+                continue  # the pull has left these out, and may keep parts of them in its staging directory
             if not _is_equal_pair(entries):
                 self._record(path)
                 continue
@@ -210,14 +212,17 @@ def known_damage(target: Site, root: str, omitted: Omissions) -> Iterator[str]:
     """Yield the pulled files below `root` that the target's masters know to be damaged or lost. No data is read."""
     status = target.client.cluster_status()
     if not status.healing.salvage_count and not status.space.missing:
-        return
+        return  # no chunk in the cluster is damaged or missing, which spares the survey
     for path in _in_damaged_chunks(target, root, lost_chunks=()):
         if path not in omitted and not path.startswith(STAGING_PREFIX):
             yield path
 
 
 def _in_damaged_chunks(site: Site, root: str, lost_chunks: Container[str]) -> Iterator[str]:
-    """Yield the files that `fsck` would reject, although their own part of a damaged chunk may be intact."""
+    """Yield the files that use a damaged or lost chunk, or one of `lost_chunks`.
+
+    Small files share chunks. Like `fsck`, this rejects all files of such a chunk, even those whose part is intact.
+    """
     for page in site.client.inspection.survey(root):
         verdicts = (classify_chunk(chunk, page.servers, {}, UNKNOWN_LAYOUT) for chunk in page.chunks)
         is_lost = [id_text(verdict.chunk.handle) in lost_chunks or _is_lost(verdict) for verdict in verdicts]

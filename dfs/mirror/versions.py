@@ -2,7 +2,8 @@
 
 A versioned directory keeps the old versions of its files in a hidden subdirectory, its *history*. A pull copies the
 histories as files. Applying the versioning rule at the target instead would miss the versions between two snapshots,
-and assign other IDs. This module finds donors (dfs.mirror.steps) for two kinds of files that would be sent again:
+and assign other IDs. A *donor* is a file at the target whose bytes a new file shares, and the *base* is the newest
+snapshot that both clusters have. This module finds donors for two kinds of files that would be sent again:
 
 - An old version has a new inode, so rename detection misses it, but it has the content ID of the file that it was. Its
   write waits until the current files have arrived, and then takes a donor from the entries that the pull has changed.
@@ -23,7 +24,7 @@ from dfs.mirror.steps import Step, Write
 from dfs.net import messages as m
 from dfs.net.stamps import HISTORY, VERSION_INFIX, public_path
 
-DEFERRED_MAX = 100_000  # writes in memory, about 1 KiB each; each such group repeats the comparison
+DEFERRED_MAX = 100_000  # writes in memory, about 1 KiB each; finding donors for each such group walks both diffs
 
 
 class _Content(NamedTuple):
@@ -51,7 +52,7 @@ class VersionSharing:
     roots: Sequence[str]  # the versioned directories of the target, as prefixes of the paths in them
 
     def rounds(self) -> Iterator[Iterable[Step]]:
-        """Yield the steps in groups. Each must be committed before the next is requested."""
+        """Yield the steps in groups. Commit each before requesting the next, which may use its files as donors."""
         steps = map(self._with_restored_version, self.planner.steps())
         while True:
             deferred: list[Write] = []  # filled while the caller consumes the next group
@@ -59,7 +60,7 @@ class VersionSharing:
             if deferred:
                 yield from self._rounds_of_old_versions(deferred)
             if len(deferred) < DEFERRED_MAX:
-                return
+                return  # `steps` is exhausted
 
     # --- restored files
 
@@ -87,6 +88,7 @@ class VersionSharing:
         root = next((root for root in self.roots if write.path.startswith(root)), None)
         if root is None:
             return None
+        # The old versions of ROOT/a/b are the files in the directory ROOT/HISTORY/a/b.
         history = f"{root}{HISTORY}/{write.path.removeprefix(root)}"
         at_target = _lookalikes(self.planner.target, history, write.entry)
         target_paths = {version.entry.content_id: version.path for version in at_target}
@@ -123,7 +125,10 @@ class VersionSharing:
         yield (_with_donor(write, donors, relatives[_current_path(write)]) for write in repeated_writes)
 
     def _relatives(self, writes: Sequence[Write]) -> defaultdict[str, list[_ChangedFile]]:
-        """Return the *relatives* of old versions, by path: the source's files at the names that they belong to."""
+        """Return the *relatives* of old versions, which probably have many of their bytes, by path.
+
+        The relatives of an old version of `a/b` are the source's files at `a/b`, in the base and in the new snapshot.
+        """
         current_paths = {_current_path(write) for write in writes}
         relatives: defaultdict[str, list[_ChangedFile]] = defaultdict(list)
         for file in self._changed_files(self.planner.source):
