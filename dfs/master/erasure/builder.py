@@ -6,6 +6,9 @@ A job takes four steps:
 2. Choose a *home* for each member: the server that will keep its only replica.
 3. Have the chunk servers compute and verify the parity.
 4. Check that the new groups are still safe, because step 3 can take minutes, and commit them with `FormGroups`.
+
+The surplus replicas are *trimmed* (deleted) later, by dfs.master.healing. A chunk whose `replication` is 0 is used by
+no file: it is parity, or a deleted member that its group still needs for decoding.
 """
 
 import random
@@ -74,7 +77,7 @@ class GroupBuilder:
             return None
         parity_handles = [self._new_parity_handles(group) for group in job.groups]
 
-        self._healing.converting = set(involved)
+        self._healing.converting = set(involved)  # none of their replicas is trimmed meanwhile
         try:
             command = await self._encode(job, involved, parity_handles, placed)
             self._check_homes(home for group in command.groups for home in group.homes)
@@ -102,7 +105,8 @@ class GroupBuilder:
         for old_group in self._replaced_groups(job):
             involved |= chunk_map.member_views(old_group)
 
-        # The old parity and the deleted members become garbage, whose record must name all their replicas.
+        # The old parity and the deleted members become garbage. Their garbage record would miss a replica that has been
+        # trimmed from the chunk map but is still on disk, so the job waits until that is deleted.
         unused_handles = [handle for handle, chunk in involved.items() if not chunk.replication]
         if self._healing.awaits_trim(unused_handles, server_set):
             return None
@@ -113,7 +117,7 @@ class GroupBuilder:
                 if chunk is None or not chunk.replication:
                     return None  # no file uses it any more
                 if not group.code.covers(chunk.replication):
-                    return None
+                    return None  # a file now asks for more protection than the code gives
                 involved[handle] = chunk
 
         if any(handle in self._healing.copies for handle in involved):
@@ -147,7 +151,9 @@ class GroupBuilder:
         """Choose the homes. Return None if the job must wait for the space that earlier jobs will free."""
         servers = self.usable_servers(server_set)
         awaiting_space: set[ServerId] = set()
-        if not _frees_space(job, involved):  # then it leaves the room below the low watermarks to the users
+        if not _frees_space(job, involved):
+            # Such a job leaves the last free space, below the low watermark, to users and repair. If a server is about
+            # to free more than it has room for now, the job waits for that instead of using the disk reserve.
             surplus_sizes = self._surplus_sizes()
             awaiting_space = {server.server_id for server in servers if surplus_sizes[server.server_id] > server.room}
             servers = [self._without_promised_room(server).above_watermark() for server in servers]
@@ -191,7 +197,7 @@ class GroupBuilder:
         sizes = Counter({server_id: self._healing.trims.size_on(server_id) for server_id in parts.servers})
         for replica_set in parts.chunks.coded_sets():
             server_count = len(replica_set.servers)
-            if server_count > 1:  # these members still have surplus replicas; each server is the home of a share
+            if server_count > 1:  # only the home keeps its replica; assume that each server is home to an equal share
                 kept_size = replica_set.size // server_count
                 for server_id in replica_set.servers:
                     sizes[server_id] += replica_set.size - kept_size
@@ -251,7 +257,9 @@ class GroupBuilder:
     def _check_protection(self, job: Job, homes_by_group: Sequence[Sequence[ServerId]]) -> None:
         """Raise `Conflict` if a chunk would lose protection that it has now, and that it was promised.
 
-        If the failure domains cannot hold a group, the extra replicas of the old parity may be what protects its data.
+        Protection is the number of servers and of failure domains whose loss the chunk survives (dfs.rules.protection).
+        A new group can be weaker than the old one: if the failure domains cannot hold a group, the extra replicas of
+        the old parity may be what protects its data, and the new parity has only one replica.
         """
         server_set = self._monitor.server_set()
         for group, homes in zip(job.groups, homes_by_group, strict=True):
@@ -274,7 +282,10 @@ class GroupBuilder:
     def _required_losses(
         self, handle: ChunkHandle, chunk: ChunkView, parity_count: int, server_set: ServerSet
     ) -> Losses:
-        """Return the losses that a chunk must survive in its new group: as many as now, up to its promise."""
+        """Return the losses that a chunk must survive in its new group.
+
+        These are as many as it survives now, but no more than its replication factor or its code promises.
+        """
         domain_count = len(server_set.domain_sizes)
         old_group = chunk.group
         if old_group is None:

@@ -2,6 +2,8 @@
 
 The task works in *passes*. A pass makes a plan (dfs.master.erasure.plan) in a forked child, because that reads the
 whole state. It then runs the plan's jobs (dfs.master.erasure.builder) one at a time, at a limited rate.
+
+Conversion back needs no job: the pass marks a group's members as *expanding*, and repair then restores their replicas.
 """
 
 import asyncio
@@ -47,7 +49,7 @@ from dfs.rules.ids import ChunkHandle
 from dfs.rules.protection import domain_limit, why_unplaceable
 from dfs.runtime.log import get_logger
 
-PASS_MIN_S: Final = 30.0  # a pass ends after this time, once the duty cycle allows a new plan
+PASS_MIN_S: Final = 30.0  # a pass may run jobs for this long, or until a new plan is allowed if that is later
 FAILURES_MAX: Final = 8  # failed jobs that end a pass
 
 log = get_logger(__name__)
@@ -96,7 +98,7 @@ class ErasureCoordinator:
     def reset(self) -> None:
         self._policies: dict[str, Policy] = {}  # by path, as of the last plan
         self._usage: dict[str, m.ErasureUsage] = {}  # likewise
-        self._idle_inputs: object = None  # what the last plan was made from, if it had nothing to do
+        self._idle_inputs: object = None  # the `_plan_inputs` of the last plan, if it had nothing to do
         self._plan_due_s = 0.0  # when the next plan is due, unless a policy changes
         self._plan_allowed_s = 0.0  # no plan starts earlier, which limits the share of CPU time that planning takes
         self._failed: set[Job] = set()  # these jobs run last, so that they cannot starve the others
@@ -172,10 +174,13 @@ class ErasureCoordinator:
             return "erasure coding needs metadata backups; set backup_interval in cluster.ini and restart the masters"
         if error := self._backups.trim_obstacle():
             return f"conversion waits for a metadata backup, which failed: {error}"
+        # Trust is unsettled while another copy of the metadata may replace this one. Each new leader also starts that
+        # way (MARKS_UNCHECKED), until the chunk servers have confirmed its state. That is routine and not reported as a
+        # problem, but `_may_convert` still waits for it.
         trust = self._trust.current()
         if not trust.is_settled and trust.first_doubt is not Doubt.MARKS_UNCHECKED:
             return "a newer copy of the metadata may exist; start any stopped nodes, and see `dfs admin recover`"
-        # Both are asked, because the state machine and the leader may judge differently during an upgrade.
+        # The state machine's rule and the leader's are both checked, because they may differ during an upgrade.
         if reason := why_code_is_refused(self._state.parts, code):
             return reason
         if reason := why_unplaceable(code, self._state.parts.servers.layout):
@@ -206,8 +211,8 @@ class ErasureCoordinator:
         self._usage = plan.usage
         self._idle_inputs = inputs if plan.is_idle else None
 
-        await self._set_expanding(plan.expanded, is_expanding=True)
-        await self._set_expanding(plan.retained, is_expanding=False)
+        await self._set_expanding(plan.expanded, is_expanding=True)  # for example, their policy was removed
+        await self._set_expanding(plan.retained, is_expanding=False)  # it was set again before they left their groups
         await self._run_jobs(plan.jobs)
 
     def _is_plan_due(self, now_s: float) -> bool:
@@ -216,6 +221,7 @@ class ErasureCoordinator:
         return now_s >= self._plan_due_s or not self._is_plan_current()
 
     def _is_plan_current(self) -> bool:
+        """Return whether the policies are still those of the last plan."""
         return self._policies == self._state.parts.erasure_policies
 
     def _plan_inputs(self, server_set: ServerSet) -> object:
@@ -267,14 +273,15 @@ class ErasureCoordinator:
         last_error = ""
         has_progress = False
         self._failed.intersection_update(jobs)
-        for job in sorted(jobs, key=self._failed.__contains__):
+        failed_last = sorted(jobs, key=self._failed.__contains__)  # False sorts first, and the order is otherwise kept
+        for job in failed_last:
             began_s = self._clock.monotonic()
             if began_s > end_s or failure_count >= FAILURES_MAX or not self._may_convert():
                 break
-            coded_size = None
+            coded_size = None  # stays None if the job fails, is outdated or must wait
             try:
                 coded_size = await self.builder.run(job)
-            except NotEnoughServers as error:
+            except NotEnoughServers as error:  # the cluster lacks room, which does not count as a failure of the job
                 last_error = error.message
             except DfsError as error:
                 self._leadership.require()  # the job is not to blame if this master is no longer the leader

@@ -1,8 +1,9 @@
 """Choose the homes of a new erasure group, so that few of its data members must be copied. Pure.
 
 The *home* of a member is the server that keeps its only replica. The homes of a group differ, and a failure domain may
-have only a limited number of them. They are taken from one copyset if possible (dfs.master.healing.copysets), and
-otherwise from all servers. A data member stays on one of its replicas if the limits allow that.
+have only a limited number of them. They are taken from one *copyset* if possible, which is one of a few fixed sets of
+servers (dfs.master.healing.copysets), and otherwise from all servers. A data member stays on one of its replicas if the
+limits allow that.
 """
 
 from collections import Counter
@@ -20,7 +21,7 @@ from dfs.rules.protection import Occupancy, domain_limit
 
 TRIES_MAX: Final = 200  # assignments of data members to their replicas; the first nearly always fits
 SETS_TRIED_MAX: Final = 8  # copysets, before any servers are used
-FREED_SHARE_MIN: Final = 0.75  # of a chunk that is written into a disk reserve, which the job must free on that server
+FREED_SHARE_MIN: Final = 0.75  # a full server takes a chunk only if the job frees this share of its length there
 
 _Homes = list[ServerId | None]  # by member; None for one that has no home yet
 
@@ -28,7 +29,8 @@ _Homes = list[ServerId | None]  # by member; None for one that has no home yet
 class Placement:
     """Places the groups of one job, and keeps account of the space that the job uses and frees on each server.
 
-    A full server takes a chunk only if the job frees about as much there, so that its disk reserve is not used up.
+    Conversion must work on a full cluster, so a job may write into the *reserve* that each disk keeps free. It does so
+    only on a server where it frees about as much, so that the reserve is not used up.
     """
 
     def __init__(
@@ -52,13 +54,17 @@ class Placement:
         self._staying = tuple([(server.server_id, server.domain) for server in staying])
         self._awaiting_space = awaiting_space
         self._written = Counter[ServerId]()  # the bytes of new replicas
-        self._freed = Counter[ServerId]()  # the bytes of the involved replicas, less those of the members placed there
+        # The net bytes that the job frees. All involved replicas count as deleted; `_account` subtracts the homes.
+        self._freed = Counter[ServerId]()
         for chunk in involved:
             for server_id in chunk.servers:
                 self._freed[server_id] += chunk.length
 
     def may_use_reserve(self, server_id: ServerId) -> bool:
-        """Return whether the job has overfilled a server, or leaves it no fuller than it is."""
+        """Return whether the job may write into a server's reserve. Call this after all groups are placed.
+
+        It may if the homes need that, which `_choose_new_home` has allowed, or if it leaves the server no fuller.
+        """
         return self._room_left(server_id) < 0 or self._freed[server_id] >= 0
 
     def homes(
@@ -147,7 +153,7 @@ class Placement:
         holders = [self._ranked_holders(chunk, server_ids) for chunk in data]
 
         def completions(homes: _Homes) -> Iterator[_Homes]:
-            """Yield the ways to continue the homes of the first chunks, depth first."""
+            """Given the homes of the first chunks, yield the ways to assign the others, depth first."""
             if len(homes) == len(data):
                 yield homes
                 return
@@ -166,7 +172,7 @@ class Placement:
         return best
 
     def _ranked_holders(self, chunk: ChunkView, server_ids: Container[ServerId]) -> list[ServerId]:
-        """Return those of some servers that have a chunk. Its home is first, and emptier ones tend to be next."""
+        """Return those of some servers that have a chunk. Its old home is first; emptier ones tend to be next."""
 
         def rank(server_id: ServerId) -> tuple[bool, float, ServerId]:
             weighted_free = (self._servers[server_id].free + 1) * self._rand()

@@ -9,6 +9,7 @@ existing groups that need it:
   space.
 
 A member that should be replicated again first *expands*: it regains its replicas, and only then leaves its group.
+A member whose `replication` is 0 is used by no file: it is parity, or was deleted.
 """
 
 import math
@@ -44,7 +45,7 @@ class Options:
     server_set: ServerSet
     placeable: Container[Code]  # the codes of which a full group can be placed now
     size_min: int  # bytes; a shorter chunk stays replicated
-    released_by_ms: int  # a group whose member was deleted after this time is not replaced yet
+    released_by_ms: int  # if a member was deleted after this time, readers may still need its group
     is_space_short: bool = False  # delays are ignored, and jobs are as small as possible
     # Returns the chunks that the compactor will copy. It takes a survey, so it is called only if there are candidates.
     rewritten: Callable[[], Container[ChunkHandle]] = tuple
@@ -67,8 +68,8 @@ class Plan:
     """The work of one pass, and the state of the chunks under each policy before it."""
 
     jobs: list[Job] = field(default_factory=list)
-    expanded: list[ChunkHandle] = field(default_factory=list)  # members that must regain their replicas
-    retained: list[ChunkHandle] = field(default_factory=list)  # expanding members that should stay coded after all
+    expanded: list[ChunkHandle] = field(default_factory=list)  # members whose expansion must start
+    retained: list[ChunkHandle] = field(default_factory=list)  # members whose expansion must be cancelled
     usage: dict[str, ErasureUsage] = field(default_factory=dict)  # by the path of a policy
     is_waiting: bool = False  # the passage of time alone makes more work
 
@@ -88,7 +89,7 @@ class _Unit(NamedTuple):
     """Chunks that must be in the same job: one replicated chunk, or the members of a group that stay coded."""
 
     chunks: Sequence[_Chunk]
-    group: Group | None = None
+    group: Group | None = None  # None for a replicated chunk
     is_stale: bool = False
 
 
@@ -101,6 +102,7 @@ class _Planner:
         self._parts = parts
         self._options = options
         self._claims = coverage.claims  # by handle: the policy that covers a chunk
+        # The members that live files use, but that no policy covers any more.
         self._unclaimed = coverage.unclaimed_members() if parts.chunks.groups else set()
         self._policy_codes = {policy.code for policy in parts.erasure_policies.values()}
         # By the path of a policy, and then by the field of `ErasureUsage`.
@@ -151,7 +153,7 @@ class _Planner:
             category = self._category(chunk, claim, code)
             self._usage[claim.path][category] += chunk.length
             if category != "pending_size" or chunk.group is not None:
-                continue
+                continue  # `_examine` handles the members of groups
             if code not in options.placeable or handle in options.rewritten():
                 continue
             if any(server.availability.is_live for server in options.server_set.members_of(chunk.servers)):
@@ -212,7 +214,7 @@ class _Planner:
             if code is not None:
                 staying.append(_Chunk(handle, chunk.length, code))
             elif self._can_leave(chunk):
-                continue
+                continue  # it has expanded, and joins no new group
             elif must_free_space and group.code.covers(chunk.replication):
                 # Its replicas need the space that the group holds, so it stays coded for now.
                 staying.append(_Chunk(handle, chunk.length, group.code))
@@ -252,9 +254,10 @@ class _Planner:
         return code if code.covers(chunk.replication) else None
 
     def _code_of_deleted(self, chunk: ChunkView, group: Group) -> Code:
-        """Return the code for a member that only deleted files use.
+        """Return the code for a member that only deleted files use, such as those in the trash. No policy covers it.
 
-        It keeps its code while any policy has that code. An obsolete code could need too many servers.
+        It keeps its code while any policy has that code. Otherwise it takes the smallest code of a policy that suits
+        it, because the obsolete one could need more servers than the cluster still has.
         """
         codes = [code for code in self._policy_codes if code.covers(chunk.replication)]
         return group.code if group.code in codes else min(codes, default=group.code)
@@ -265,11 +268,12 @@ class _Planner:
     def _is_ready(self, group: Group, *, is_stale: bool) -> bool:
         """Return whether the health of a group allows its replacement.
 
-        Repair goes first. But a stale group does not wait for a repair that is blocked, because a narrower group may be
-        all that the remaining servers can hold.
+        Repair goes first. But a stale group that is still readable waits only for `deferred` members, whose home may
+        return or can move to an existing replica. Any other repair needs a free server and may be blocked, and a
+        narrower group may be all that the remaining servers can hold.
         """
         health = GroupHealth(group.code, self._parts.chunks.slots(group), self._options.server_set)
-        if health.is_placed:
+        if health.is_placed:  # every member has a home that it can keep
             return True
         return is_stale and not health.deferred and health.data_losses().servers != UNREADABLE
 
@@ -351,6 +355,7 @@ def _jobs(batches: Iterable[Sequence[_Unit]]) -> Iterator[Job]:
             else:
                 changed_units.append(unit)
 
+        # Both sizes are of parity. The surplus replicas of a replicated chunk count as its parity.
         written_size = sum([_parity_size(group) for group in new_groups.values()])
         saved_size = sum([_parity_size(unit.chunks) for unit in changed_units if unit.chunks]) - written_size
         is_necessary = any(unit.is_stale for unit in changed_units)
