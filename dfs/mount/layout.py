@@ -1,4 +1,8 @@
-"""The extents of one revision of a file, as recorded for a delayed truncation. Pure."""
+"""The list of extents of one revision of a file. Pure.
+
+A mount commits `O_TRUNC` later, together with the data that follows it. It records the layout of the revision that was
+emptied, so that the commit can tell the old bytes from those of other clients (dfs.mount.commit.truncation).
+"""
 
 from collections.abc import Iterable
 from typing import NamedTuple

@@ -19,18 +19,19 @@ from dfs.system.waits import Condition
 APPENDED_SIZE_MAX: Final = 1024 * 1024  # bytes per commit, unless one write is larger
 WHOLE_SIZE_MAX: Final = 16 * 1024 * 1024  # a write of up to this size is not split between commits
 PART_WAIT_S: Final = 2.0  # for the next request of an unfinished write
-ANY_THREAD: Final = -1  # the author of a write that an earlier daemon has received
+ANY_THREAD: Final = -1  # stands for the unknown thread of a write that began before the daemon restarted
 
 
 class AppendBuffer:
-    """`lock` guards all fields."""
+    """The appended bytes of a file, and the write that is unfinished, if any. `lock` guards all fields."""
 
     def __init__(self, lock: threading.Lock) -> None:
         self.data = bytearray()
         self.sending_size = 0  # leading bytes whose call is in flight, or has an unknown outcome and must be replayed
-        self.record: tuple[bytes, int] | None = None  # appender identity and sequence of the record in flight
+        # If those bytes are sent as a record (dfs.mount.commit.append_sender): its appender's ID and its number.
+        self.record: tuple[bytes, int] | None = None
         self._write_ended = Condition(lock)
-        self.thread: int | None = None  # of the unfinished write
+        self.thread: int | None = None  # the program's thread that is in an unfinished write, if any
         self._write_size = 0  # its bytes so far
         self._until_s = 0.0  # when it ends without another request
 
@@ -47,7 +48,10 @@ class AppendBuffer:
         self.expect_rest(len(data), thread)
 
     def expect_rest(self, size: int, thread: int) -> None:
-        """Record that the last request had `size` bytes. An unaligned buffer fills the first page only partly."""
+        """Begin or continue an unfinished write if a request of `size` bytes is a full one. Otherwise end the write.
+
+        A full request can lack almost a page, because the program's buffer need not start at a page boundary.
+        """
         assert self._write_ended.locked()
         if size > WRITE_SIZE_MAX - mmap.PAGESIZE:
             earlier_size = self._write_size if self.is_continued_by(thread) else 0

@@ -33,13 +33,14 @@ class Author:
         uid = current_uid.get()
         if is_first:
             self.uid = uid
-        elif uid != self.uid:
+        elif uid != self.uid:  # a second user
             self.uid = None
 
 
 def run_as_caller[T](handler: Callable[[k.Header, k.Body], T], header: k.Header, body: k.Body) -> T:
     """Run a handler, and attribute its changes to the user of the request."""
-    is_from_cache = type(body) is k.Write and body.write_flags & k.WRITE_FROM_CACHE  # its header names root
+    # When the kernel writes the pages of a mapping, the header names root, whoever has changed them.
+    is_from_cache = type(body) is k.Write and body.write_flags & k.WRITE_FROM_CACHE
     uid = None if is_from_cache or header.uid == k.NO_ID else header.uid
     token = current_uid.set(uid)
     try:

@@ -1,8 +1,9 @@
 """The uncommitted writes and truncations of one file, as a layer over its base content. No I/O.
 
-Written data is held in *runs*, which are buffers of contiguous bytes. An unwritten byte comes from the base content if
-it lies below `kept`, and is zero otherwise. Zeros result from extending the file by a truncation or by a write past its
-end.
+The *base content* is what the file had before these changes. Written data is held in *runs*, which are buffers of
+contiguous bytes. An unwritten byte comes from the base content if it lies below `kept`, and is zero otherwise. For
+example, a file of 100 bytes that is truncated to 40 and then extended to 60 has `base_size` 100, `kept` 40, `size` 60,
+and 20 zeros at its end.
 """
 
 import math
@@ -44,7 +45,7 @@ class DirtyRanges:
         self.min_size = math.inf  # the smallest size to which the file was truncated
         self.written = 0  # bytes of data held in memory
         self.is_dirty = False
-        self.draft = b""  # the secret of the writer that has made all these changes (dfs.mount.remote.drafts)
+        self.draft = b""  # see `attribute_to`
         self._starts: list[int] = []  # of the runs, which are in order and do not overlap
         self._runs: list[bytearray] = []
 
@@ -61,7 +62,11 @@ class DirtyRanges:
     # --- changing -----------------------------------------------------------------------------------------
 
     def attribute_to(self, draft: bytes) -> None:
-        """Record the writer of the next change. The changes of several writers have no secret."""
+        """Record which file handle makes the next change. `self.draft` is empty once several handles have made some.
+
+        `draft` is the handle's random secret. The commit sends it, so that successive commits of one handle count as
+        one version of the file (dfs.mount.remote.drafts).
+        """
         if not self.is_dirty:
             self.draft = draft
         elif draft != self.draft:
@@ -130,15 +135,15 @@ class DirtyRanges:
         if newer.is_dirty:
             self.attribute_to(newer.draft)
         self._runs = [bytearray(run) for run in self._runs]  # a bytearray with exported views cannot be resized
-        self.truncate(min(self.size, newer.kept))
-        self.truncate(newer.size)
+        self.truncate(min(self.size, newer.kept))  # remove what `newer` has cut off,
+        self.truncate(newer.size)  # and then add its zeros
         for start, run in zip(newer._starts, newer._runs, strict=True):
             self.write(start, run)
         if newer.is_dirty:
             self.is_dirty = True
 
     def forget_truncation(self) -> None:
-        """Adapt to a base content to which the truncation has been applied."""
+        """Record that the truncation is committed, so that the base content now ends at `kept`."""
         self.base_size = self.kept
         self.min_size = math.inf
 

@@ -7,8 +7,9 @@ What a program reads consists of these layers, from the bottom:
 - `dirty`: ranges written since then.
 - `appended`: O_APPEND data.
 
-`new` holds the mtime that is queued behind dirty data, or `ONLY_CTIME`. `is_dirty` decides whether the file needs a
-commit. `has_changes` decides what programs see: a file with only a queued ctime behaves like a clean one.
+`new` holds the attributes that are *queued* for the next commit. That is an mtime which a program has set after its
+writes, and which their commit would otherwise overwrite, or else `ONLY_CTIME`. `is_dirty` decides whether the file
+needs a commit. `has_changes` decides what programs see: a file with only a queued ctime looks clean.
 """
 
 import stat
@@ -26,7 +27,8 @@ from dfs.mount.status import revision_of, with_mtime
 from dfs.net.parts import FileStatus, NewAttributes
 
 NOTHING_NEW: Final = NewAttributes()
-ONLY_CTIME: Final = NewAttributes(creator=(0, 0))  # can be queued; the masters ignore the creator of an existing file
+# Differs from `NOTHING_NEW`, and so gets committed, but changes only the ctime: an existing file keeps its creator.
+ONLY_CTIME: Final = NewAttributes(creator=(0, 0))
 _SECOND_NS: Final = 1_000_000_000
 _NO_APPENDS: Final = AppendBuffer(threading.Lock())  # shared by the files that are only read, and never modified
 
@@ -56,25 +58,25 @@ class Journal(Protocol):
 
 
 class Layers:
-    """`lock` guards all fields, and is never held during a call to the cluster."""
+    """The layers of one open file. `lock` guards all fields, and is never held during a call to the cluster."""
 
     journal: Journal  # from `prepare_changes` on
 
     def __init__(self, status: FileStatus, memory: Memory) -> None:
         self.lock = threading.Lock()
         self.base = status
-        self.ahead: FileStatus | None = None  # the latest revision that could not become the base
+        self.ahead: FileStatus | None = None  # a later revision that the changes keep from becoming the base
         self.frozen: DirtyRanges | None = None
         self.dirty = DirtyRanges(status.size)
         self.appended = _NO_APPENDS
         self.new = NOTHING_NEW
         self.mtime_ns = 0  # of the last uncommitted write
-        self.hides_mtime = False  # the queued one, with which rsync would take failed data for a stored copy
-        self.dirty_since_s = 0.0
+        self.hides_mtime = False  # set while a commit has failed; see `_shown_attributes`
+        self.dirty_since_s = 0.0  # when the timer of the background commit started, or 0
         self.author = Author()
         self.change_count = 0  # changes by programs, and discards
         self._changed_us = 0  # the time of the last change by a program
-        self._ctimes = 0, 0  # a ctime that a commit has stored, and the one that is shown instead
+        self._ctimes = 0, 0  # a ctime that a commit has stored, and the one that is shown instead; see `keep_ctime`
         self._memory = memory
         self._accounted = 0  # bytes counted in `_memory`
 
@@ -144,7 +146,11 @@ class Layers:
         )
 
     def _shown_attributes(self) -> NewAttributes:
-        """Return the queued attributes with an mtime that rsync, which compares only seconds, can tell from theirs."""
+        """Return the queued attributes without their mtime, so that the file shows the time of its last write.
+
+        rsync gives a copy the mtime of its source, and skips the file next time if they match. That must not happen
+        while the data is not stored. It compares whole seconds, so a write in that same second is shown a second early.
+        """
         if self.new.mtime_us is None:
             return self.new
         is_same_second = self.mtime_ns // _SECOND_NS == self.new.mtime_us * 1000 // _SECOND_NS
@@ -161,13 +167,16 @@ class Layers:
         return shown_us if status.ctime_us == stored_us else status.ctime_us
 
     def keep_ctime(self, committed: FileStatus) -> None:
-        """Go on showing the time of the last change after its commit, which a program would take for another one."""
+        """Go on showing the time of the program's last change, although its commit has stored a later ctime.
+
+        A program that saw the ctime move at the commit would conclude that the file has changed again.
+        """
         self._ctimes = committed.ctime_us, self._dirty_ctime_us()
 
     def show_stored_ctime(self) -> None:
         self._ctimes = 0, 0
 
-    # --- changes by programs --------------------------------------------------------------------------------
+    # --- changes by programs; for `draft`, see `DirtyRanges.attribute_to` -----------------------------------
 
     def write(self, offset: int, data: memoryview, draft: bytes) -> None:
         assert self.lock.locked()
@@ -179,7 +188,7 @@ class Layers:
 
     def truncate(self, size: int, draft: bytes) -> None:
         assert self.lock.locked()
-        if size == self.dirty.size:
+        if size == self.dirty.size:  # only the mtime changes
             self.queue(with_mtime(NOTHING_NEW, time.time_ns()))
             return
         keeps_base = size >= self.dirty.kept
@@ -221,7 +230,7 @@ class Layers:
         self.mtime_ns = time.time_ns()
         self._changed_us = self.mtime_ns // 1000
         self.change_count += 1
-        if self.new.mtime_us is not None:
+        if self.new.mtime_us is not None:  # the time of this write replaces the queued one
             self.new = with_mtime(self.new, None)
             self.journal.save_state()
         self.account()
@@ -249,7 +258,7 @@ class Layers:
         self.frozen = None
         if self.new is sent:
             self.new = NOTHING_NEW
-            if self.has_writes:  # their commit would overwrite the mtime
+            if self.has_writes:  # the commit of the remaining writes would overwrite the mtime, so it stays queued
                 self.new = NewAttributes(mtime_us=sent.mtime_us, mtime_rest_ns=sent.mtime_rest_ns)
         if self.new != NOTHING_NEW and not self.dirty_since_s:
             self.dirty_since_s = time.monotonic()

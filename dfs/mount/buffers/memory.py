@@ -35,7 +35,7 @@ class Memory:
         self._failed: dict[object, int] = {}  # by file: the part of `_size` that it held when its commit failed
         self._failed_size = 0  # their sum
         self._lock = threading.Lock()
-        self._blocks: OrderedDict[object, Block] = OrderedDict()  # by owner, oldest first
+        self._blocks: OrderedDict[object, Block] = OrderedDict()  # by owner, which is a reader; oldest first
         self.read_buffers = BufferPool(WRITE_SIZE_MAX, READ_BUFFERS)
 
     def add(self, growth: int) -> None:
@@ -60,7 +60,8 @@ class Memory:
     def is_full(self) -> bool:
         """Whether a writer must commit before it continues.
 
-        Even if failed commits hold the whole limit, the other files may buffer a reserve, which the overdraft covers.
+        That is normally so at the limit. But if failed commits hold all of it, every write to another file would need a
+        commit. Those files may therefore still buffer `reserve` bytes in total, which come out of the overdraft.
         """
         if self._size < self._size_max:
             return False
@@ -70,7 +71,7 @@ class Memory:
 
     @property
     def is_nearly_exhausted(self) -> bool:
-        """Whether the first writes after a truncation might be refused."""
+        """Whether so little of the overdraft is left that a program could empty a file and then fail to refill it."""
         return self._size >= self._size_max + OVERDRAFT_SIZE * 3 // 4
 
     @property

@@ -22,7 +22,10 @@ class _AbandonedFile(NamedTuple):
 
 
 class AbandonedFiles:
-    """Thread-safe. Files are identified by inode, so a report follows renames and outlasts the kernel's cache."""
+    """The abandoned files of a mount. They are in the handover state, and so survive a restart. Thread-safe.
+
+    Files are identified by inode, so a report follows renames and outlasts the kernel's cache.
+    """
 
     def __init__(self, handover: HandoverState, nodes: Nodes) -> None:
         self._records = handover.records

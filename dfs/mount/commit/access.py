@@ -33,9 +33,9 @@ def is_redundant(status: FileStatus, new: NewAttributes) -> bool:
 def exposes_nothing(status: FileStatus, new: NewAttributes) -> bool:
     """Return whether `new` gives the stored content of a file no further readers, and no privileges."""
     new_mode = new.mode or 0
-    if new_mode & SET_IDS:
+    if new_mode & SET_IDS:  # any further permission could give someone the privileges of the file's owner
         harmless_bits = status.mode
-    else:
+    else:  # writing reveals nothing, and neither does executing to those who can already read
         execute_for_readers = (status.mode & _READ_BITS) >> _READ_TO_EXECUTE_SHIFT
         harmless_bits = status.mode | _WRITE_BITS | execute_for_readers
     harmful_bits = new_mode & ~harmless_bits

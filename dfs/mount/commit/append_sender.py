@@ -1,8 +1,11 @@
 """Commits the O_APPEND data of one open file exactly once.
 
 The data is normally appended as new extents, with one call to the masters. If the file is used as a log, it goes as a
-*record* directly to the chunk servers of the file's open tail (dfs.mount.commit.appenders). In both cases, the cluster
-recognizes a repeat. If the masters have forgotten the session of the first call, the append is *uncertain*.
+*record* directly to the chunk servers of the file's last chunk, its open *tail* (dfs.mount.commit.appenders).
+
+Data is *frozen* from its first attempt until its outcome is known: it is the first `sending_size` bytes of the buffer.
+A retry sends exactly these bytes under the same ID, and the cluster recognizes the repeat. If the masters have
+forgotten the session of the first call, they cannot, and the append is *uncertain*.
 """
 
 import time
@@ -34,7 +37,7 @@ log = get_logger(__name__)
 
 
 class AppendSender:
-    """A part of one `Commit`, which calls it for one attempt at a time."""
+    """Sends the appends of one file, and reports each result to its state machine. `Commit` serializes the calls."""
 
     def __init__(
         self, services: Services, node: Node, layers: Layers, *, base: BaseRevision, performer: Performer
@@ -55,12 +58,12 @@ class AppendSender:
                 appended.await_whole()
                 if not appended.data:
                     return
-                self._performer.report(machine.AppendsDue())
+                self._performer.report(machine.AppendsDue())  # freezes the data
             data = bytes(appended.data[: appended.sending_size])
         revision_before = self._performer.state.uncertain_append
         if revision_before is not None:
             self._settle_uncertain(data, revision_before)
-            self.send()
+            self.send()  # the data that is left
             return
         with self._calls.recording(self._performer.journal.commit_key), changing(self._performer.scope):
             self._append_once(data)
@@ -77,7 +80,7 @@ class AppendSender:
         # Sealing a tail changes the revision, but not the size.
         if now.size == base.size and (self._base.tail_serial or not is_changed(base, now)):
             return False
-        if appended.record is not None:
+        if appended.record is not None:  # an unanswered record may itself be the change
             return not self._services.appenders.has_record(self._log_file(), *appended.record)
         return not appended.sending_size  # an unanswered append may itself be the change
 
@@ -116,7 +119,8 @@ class AppendSender:
         The masters have refused the call's session or key, so they cannot apply the earlier attempt any more.
         """
         path = self._node.shown_path
-        label = f"uncertain-{self._performer.journal.commit_key & ~COMMIT}"  # one revision can have several
+        # One revision can have several such copies, so the name has the commit's number: its key without the flag bit.
+        label = f"uncertain-{self._performer.journal.commit_key & ~COMMIT}"
         try:
             is_unchanged = self._base.has_revision(revision_before)
             saved_as = "" if is_unchanged else self._base.save_copy(label, _ranges_of(data))
@@ -160,7 +164,7 @@ class AppendSender:
         if serial:
             self._base.tail_serial = serial
         if offset is None:  # an earlier attempt has stored it, at an unknown offset
-            with suppress(DfsError):  # this must not cause a retry
+            with suppress(DfsError):  # the record is stored, so the commit must not fail
                 return self._client.lookup(file.path)
             offset = layers.base.size
         return structs.replace(layers.base, size=offset + len(data))
@@ -179,7 +183,7 @@ class AppendSender:
                 raise
             appenders.note_refusal()
             with layers.lock:
-                self._performer.journal.save_state()  # or a successor would also send the record
+                self._performer.journal.save_state()  # or the next daemon would send it as a record too
             return None
 
     def _save_record(self, identity: bytes, sequence: int) -> None:

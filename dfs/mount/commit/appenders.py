@@ -1,7 +1,8 @@
 """A cache of record appenders for files that receive many small appends.
 
 Each ordinary append adds an extent. Once a file has many small ones, as a log does, further appends go to its open tail
-(docs/internals/record-append.md), which needs no request to the masters.
+(docs/internals/record-append.md). That is a last chunk to which an *appender* of the client library adds *records*
+without a request to the masters.
 
 A restore of the masters from a backup can lose acknowledged records, and the writer must learn of that:
 
@@ -73,7 +74,7 @@ class Appenders:
         return not self._is_refused(status.inode)
 
     def note_refusal(self) -> None:
-        """Send the appends of files without an appender as ordinary ones for a while."""
+        """Record that a limit has refused a new appender. For `REFUSED_S`, only files that have one use records."""
         self._refused_until_s = time.monotonic() + REFUSED_S
 
     def _is_refused(self, inode: int) -> bool:
@@ -89,13 +90,13 @@ class Appenders:
         """Append one record exactly once. The caller serializes the records of a file.
 
         `before_send` is called first, with the appender's identity and the record's sequence number. `require_kept` is
-        called before a new appender is used, to detect the losses that `file.seen` does not reveal.
+        called before a new appender is used, and raises if a restore has lost the file's earlier records or revision.
         """
         if (file.inode, file.path) in self._cache:
             try:
                 return self._append(file, data, before_send)
             except (AppenderUnknown, Conflict) as error:  # a restore may have lost the appender's earlier records
-                if error.may_have_happened:
+                if error.may_have_happened:  # a new appender could store the record a second time
                     raise
         require_kept()
         return self._append(file, data, before_send)

@@ -1,4 +1,11 @@
-"""Tells whether a restore or a rejection has lost the base revision of an open file, and saves what depends on it."""
+"""Tells whether the *base* of an open file, the revision on which its uncommitted changes lie, can still be built on.
+
+If not, this module saves a copy of the changes. There are two causes:
+
+- The base is *lost* if the masters were restored from a backup that lacks it. That includes its *records*: appends that
+  went directly to the file's last chunk, its *tail*, without a new revision (dfs.mount.commit.lost_revisions).
+- It is *rejected* if the masters have refused a change that write-back had acknowledged (dfs.mount.write_back).
+"""
 
 from dfs import paths
 from dfs.mount.buffers.dirty_ranges import DirtyRanges
@@ -16,14 +23,14 @@ log = get_logger(__name__)
 
 
 class BaseRevision:
-    """The methods may ask the masters, and take the lock of the layers where they need it."""
+    """The checks of one open file. The methods may ask the masters, and take the lock of the layers as needed."""
 
     def __init__(self, services: Services, node: Node, layers: Layers, scope: Scope) -> None:
         self._services = services
         self._node = node
         self._layers = layers
         self._scope = scope
-        self.tail_serial = 0  # of the tail that has received the last record
+        self.tail_serial = 0  # the number of the tail with this file's last record, or 0; comparable with revisions
 
     def are_records_lost(self) -> bool:
         """Return whether the tail with the last records is lost. Other clients' records can hide that in the size.
@@ -55,7 +62,10 @@ class BaseRevision:
             raise lost_error(self._node.shown_path)
 
     def require_records(self) -> None:
-        """Raise `Conflict` before a new commit if records are lost, which its condition on the revision would miss."""
+        """Raise `Conflict` if records are lost, unless the commit is replaying the calls of an earlier attempt.
+
+        The masters check only the revision that a call expects, and records do not change the revision.
+        """
         if not self._services.handover.calls.pending and self.are_records_lost():
             raise lost_error(self._node.shown_path)
 
@@ -67,8 +77,9 @@ class BaseRevision:
     def save_changes(self, *, is_superseded: bool) -> None:
         """Save a copy of the uncommitted data.
 
-        `is_superseded`: another pod has the volume. The copy is then made beside the volume if the key reaches there,
-        where that pod does not see it, and the volume's quota does not refuse it.
+        `is_superseded`: the base is intact, but the mount is a Kubernetes volume that another pod has taken over. The
+        copy then goes to the volume's parent directory, if the access key may write there. The new pod does not see it
+        there, and the volume's quota does not apply.
         """
         ranges = self._written_data()
         path = self._node.shown_path
@@ -91,7 +102,7 @@ class BaseRevision:
         return ranges
 
     def save_copy(self, label: str, ranges: DirtyRanges, beside: str = "") -> str:
-        """Save changes that cannot be applied, as `Copies.save` does. `beside` is a better path than the file's."""
+        """Save changes that cannot be applied, as `Copies.save` does. `beside` is tried before the file's path."""
         if not ranges.written:
             return ""
         path = beside or self._node.shown_path

@@ -1,4 +1,4 @@
-"""The input and the result of one commit of dirty ranges. No I/O."""
+"""The input and the result of one commit of dirty ranges. dfs.mount.commit defines the terms. No I/O."""
 
 from typing import NamedTuple
 
@@ -20,15 +20,19 @@ class Changes(NamedTuple):
 
     @property
     def is_cut_conditional(self) -> bool:
-        """Whether the changes include a truncation that applies only if the file is unchanged."""
+        """Whether the changes include a truncation that applies only if no other client has changed the file.
+
+        That is so if it removes stored bytes, and the program got an error for it. A delayed truncation (`emptied`)
+        needs no such condition, because it keeps the data of other clients anyway.
+        """
         return self.history.is_cut_refused and self.history.emptied is None and self.ranges.kept < self.base.size
 
 
 class Committed(NamedTuple):
-    """The result of a commit. `is_alone`: no other client has changed the file since the commit's base revision."""
+    """The result of a commit. In doubt, both `is_alone` and `is_merged` are false. `is_superseded` excludes both."""
 
-    status: FileStatus
-    is_alone: bool
-    is_superseded: bool = False  # by `status`; the caller must save the changes
-    is_merged: bool = False  # the commit has met another client's write; `is_alone` is also false if in doubt
-    is_cut_skipped: bool = False  # see `Changes.is_cut_conditional`
+    status: FileStatus  # of the file afterwards
+    is_alone: bool  # no other client has changed the file since the revision from which the commit started
+    is_superseded: bool = False  # `status` is another client's revision; the caller must save a copy of the changes
+    is_merged: bool = False  # the commit has found the file changed since its base, and has continued on top of that
+    is_cut_skipped: bool = False  # a conditional truncation has met a changed file; see `Changes.is_cut_conditional`

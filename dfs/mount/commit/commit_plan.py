@@ -1,7 +1,8 @@
 """Divides the changes of a commit into calls, and decides what to do with the gaps between written ranges. Pure.
 
-One call changes one contiguous range of a file. To carry several written ranges, it must also describe each *gap*
-between them, in one of three ways:
+The changes are a sequence of *parts*: written data, zeros, or unchanged bytes of the file (`is_base`). One call changes
+one contiguous range of a file. To carry several written ranges, it must also describe each *gap* between them, in one
+of three ways:
 
 - *Kept*: an extent that leaves the file's bytes as they are. One call can have `KEPT_EXTENTS_MAX` of them.
 - *Filled*: its bytes, read from the file or zeros beyond its end, are stored again. This saves extents and calls.
@@ -23,7 +24,7 @@ SMALL_GAP_SIZE_MAX: Final = 4096  # the largest gap that is filled in a wasteful
 FILLED_SIZE_MAX: Final = 16 * 1024 * 1024  # a commit is wasteful if it fills more than this, and more than it writes
 READ_SIZE_MAX: Final = 4 * 1024 * 1024  # bytes that one call may read to fill its gaps
 GAP_COST_MIN: Final = 512  # the least that a gap counts towards `READ_SIZE_MAX`; this limits the gaps of a call
-DENSE_COUNT_MIN: Final = 5  # the gaps between this many nearby ranges are filled even if they could be kept
+DENSE_COUNT_MIN: Final = 5  # this many nearby ranges are *dense*: their gaps are filled, not kept
 HOLES_MAX: Final = COMMIT_CHUNKS_MAX // 4  # in one call, which leaves enough extents for the data between them
 
 
@@ -88,10 +89,10 @@ def plan_replacement(changes: DirtyRanges, rules: Rules) -> list[Part]:
 
 
 def plan_delayed_truncation(changes: DirtyRanges) -> tuple[list[Part], bool]:
-    """Return the parts of the call that merges an emptied file, and whether they are all of its `changes`.
+    """Return the parts to send with a truncation to size 0, and whether they are all of the `changes` after it.
 
-    If they have too many holes, the call has only the last data, behind one hole. That makes room for the other data in
-    front of the appends of other clients.
+    The masters put the appends of other clients behind these parts, so the parts must reach the file's full size. If
+    the changes have too many holes for one call, it has one long hole and the last data. Later calls fill that hole.
     """
     parts = list(changes.parts(0, changes.size))
     hole_count = sum(part.is_zero for part in parts)
@@ -103,7 +104,7 @@ def plan_delayed_truncation(changes: DirtyRanges) -> tuple[list[Part], bool]:
 
 
 def changed_spans(changes: DirtyRanges) -> Iterator[range]:
-    """Yield ranges outside of which no plan replaces an extent."""
+    """Yield the ranges that a commit may store anew: the changes, and the gaps between them that it may fill."""
     span: range | None = None
     for part in uncommitted(changes, committed=()):
         if span is None:

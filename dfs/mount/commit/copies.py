@@ -1,7 +1,7 @@
 """Saves uncommitted data that can no longer be applied to its file.
 
-The copy goes to the trash, or else to the local disk. If both refuse it, it waits in the handover state as unsent data,
-so that the file itself can be used again.
+The copy goes to the trash, or else to the local disk. If both refuse it, it *waits* in the handover state, the memory
+that survives a restart of the daemon, and is retried from there. The file itself can then be used again.
 """
 
 import threading
@@ -87,7 +87,7 @@ class Copies:
         The copy is made in the first usable one of `directories`, and `label` becomes a part of its name. The caller
         may drop the changes unless this raises, as it does during an outage.
         """
-        with suppress(*_REFUSALS):
+        with suppress(*_REFUSALS):  # the cluster answers, but will not take the copy
             return self._store_in_trash(directories, path, label, base, ranges)
         runs = [(offset, bytes(run)) for offset, run in ranges.runs()]
         copy = _Waiting(directories=directories, path=path, label=label, base=base, size=ranges.size, runs=runs)
@@ -103,8 +103,8 @@ class Copies:
         """Call `Committer.store_in_trash` in the first of `directories` that can be used, or in the mounted one."""
         name = paths.basename(path) or "unnamed"
         for directory in (*directories, self._nodes.root.path):
-            # The name is invalid in a deleted directory, or if the path gets too long. The copy is made without the
-            # fencing token of the writer, whose locks may be lost.
+            # The name is invalid in a deleted directory, or if the path gets too long. `changing(None)` makes the copy
+            # independent of the writer's file locks, because the masters would refuse it if those are lost.
             with suppress(*GONE, errors.InvalidName, errors.AccessDenied), changing(None):
                 directory_path = self._client.lookup(directory).path
                 path_in_directory = paths.join(directory_path, name)

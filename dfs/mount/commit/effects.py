@@ -1,6 +1,10 @@
 """The effects that dfs.mount.commit.machine orders, and dfs.mount.commit.performer performs. Pure.
 
 None of them waits for the cluster, so an event and its effects happen under one hold of the layers' lock.
+
+The *layers* (dfs.mount.buffers.layers) are a file's committed *base* revision and the changes on top of it. Changes are
+*frozen* while a commit sends them, and *thawed* if it fails. The *handover state* is the shared memory from which the
+next daemon continues after a crash.
 """
 
 import msgspec
@@ -26,7 +30,7 @@ class FreezeRanges(Effect, frozen=True):
 class ThawRanges(Effect, frozen=True):
     """Merge the frozen ranges with the later ones, so that they are dirty again."""
 
-    forgets_min_size: bool = False  # only the truncations after the frozen ranges still matter
+    forgets_min_size: bool = False  # reset `DirtyRanges.min_size`, so that it reflects only the later truncations
 
 
 class AbortCommit(Effect, frozen=True):
@@ -38,14 +42,14 @@ class AdoptCommit(Effect, frozen=True, kw_only=True):
 
     done: Committed
     sent_attributes: NewAttributes | None  # those in the queue that the commit is known to have stored
-    overwrites: DirtyRanges | None  # the ranges, if they keep the whole base; the extents outside them stay valid
+    overwrites: DirtyRanges | None  # the ranges, unless they truncate; cached locations outside them then stay valid
 
 
 class AdoptPart(Effect, frozen=True, kw_only=True):
     """Continue from the revision that the first calls of a failed commit have made. Its ranges stay dirty."""
 
     status: FileStatus
-    has_truncation: bool  # the first of those calls has committed it
+    has_truncation: bool  # the ranges include a truncation, which the first of those calls has committed
 
 
 # --- appended data --------------------------------------------------------------------------------------------------
@@ -63,7 +67,7 @@ class AdoptAppends(Effect, frozen=True, kw_only=True):
     """Release the frozen appends, and continue from the revision that has them."""
 
     status: FileStatus
-    is_record: bool
+    is_record: bool  # they went directly to the chunk servers; see dfs.mount.commit.append_sender
 
 
 class DropFrozenAppends(Effect, frozen=True):
@@ -108,7 +112,7 @@ class ForgetPages(Effect, frozen=True):
 
 
 class ShowQueuedMtime(Effect, frozen=True):
-    """Stop hiding the mtime that was queued behind failed data."""
+    """Show the mtime that a program has set again. It was hidden while the file's data could not be stored."""
 
 
 # --- the handover state ---------------------------------------------------------------------------------------------

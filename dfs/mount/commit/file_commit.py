@@ -2,7 +2,8 @@
 
 A commit starts at close or fsync, after `COMMIT_AFTER_S`, or when a chunk or the memory limit is full.
 `Commit._attempt` lists its requests in order, and dfs.mount.commit.machine decides what their results mean. With
-close=async, a request may succeed by entering the write-back queue (dfs.mount.write_back).
+close=async, a request may succeed by entering the write-back queue (dfs.mount.write_back). dfs.mount.commit defines the
+terms, and `machine` documents each event that is passed to `report`.
 
 Writes from a mapping whose descriptor is closed are not committed before their reply, so programs need `msync`. The
 kernel sends scattered pages in many requests and does not mark the last, so 2,000 pages would take about 300 Raft
@@ -44,7 +45,10 @@ log = get_logger(__name__)
 
 
 class Commit:
-    """Thread-safe. `lock` admits one commit at a time. It is taken before the lock of the layers, never after it."""
+    """Runs all commits of one open file. Thread-safe.
+
+    `lock` admits one commit at a time. It is taken before the lock of the layers, never after it.
+    """
 
     def __init__(
         self,
@@ -56,7 +60,7 @@ class Commit:
         scope: Scope,
         update: Callable[..., object],
     ) -> None:
-        """`update` takes in a status that may have the changes of other clients."""
+        """`update` passes a status from the masters to the file's `Content`, which may make it the base."""
         self._services = services
         self._client = services.client
         self._calls = services.handover.calls
@@ -105,7 +109,7 @@ class Commit:
     def run(self, access: NewAttributes | None = None) -> bool:
         """Commit all earlier changes, if possible together with a change of `access`. Return whether it was included.
 
-        `access` is not kept for a retry.
+        `access` is a chmod, a chown or the like. It is not kept for a retry.
         """
         with self.lock:
             self.require_usable()
@@ -116,7 +120,7 @@ class Commit:
                     if self._relax_truncation():
                         return self.run(access)
                     self._set_aside()
-                elif isinstance(error, GONE) or self.base.is_rejected:
+                elif isinstance(error, GONE) or self.base.is_rejected:  # the base may be lost
                     with suppress(DfsError):  # the next attempt checks again
                         self.check_lost()
                     self.require_usable()
@@ -157,21 +161,21 @@ class Commit:
             self.report(machine.Started())
         if self._has_pod_left() and self._is_behind_other_pods():
             self._give_way()
-        if self.state.is_outdated and not self._confirm_inheritance():
+        if self.state.is_outdated and not self._confirm_inheritance():  # another daemon may have committed them
             self._set_aside()
             return False
         if self.state.is_over_quota:
             self._check_room()
 
-        self._commit_frozen()
+        self._commit_frozen()  # what an earlier attempt has left
         with layers.lock:
             if layers.dirty.is_dirty:
-                self.report(machine.RangesDue())
+                self.report(machine.RangesDue())  # freezes the dirty ranges
             if access is not None and not rules.may_include_access(self.state, layers, access):
                 access = None
         self._commit_frozen(access)
 
-        if layers.appended.sending_size:  # a replay
+        if layers.appended.sending_size:  # what an earlier attempt has left
             self._appends.send()
         if layers.appended.data:
             self._appends.send()
@@ -192,7 +196,10 @@ class Commit:
         return True
 
     def _check_room(self) -> None:
-        """Fail without uploading the data again. The chunks of refused commits count against an access key's quota."""
+        """Raise if the quota is still full, before the data is uploaded again.
+
+        The chunks of refused commits count against an access key's quota.
+        """
         layers = self._layers
         with layers.lock:
             base = layers.base
@@ -233,7 +240,7 @@ class Commit:
 
     def _store(self, changes: Changes) -> Committed:
         """Commit ranges, or save a copy of them if they are superseded. Report a failure, and raise it."""
-        is_guarded = False
+        is_guarded = False  # whether the writers hold a lock, and so have a fencing token
         try:
             is_guarded = bool(self._client.delegations.fence())
             self.base.require_records()
@@ -248,7 +255,11 @@ class Commit:
         return done
 
     def _report_failed_ranges(self, error: BaseException, *, is_guarded: bool) -> None:
-        """In a frame of the error's traceback, the event would form a cycle that keeps the attempt's buffers alive."""
+        """Report that the frozen ranges were not committed.
+
+        Do not inline this. The error's traceback refers to the frame of `_store`, so an event in a variable there would
+        form a reference cycle that keeps the attempt's buffers alive.
+        """
         failure = machine.RangesFailed(
             error=error,
             is_guarded=is_guarded,
@@ -333,7 +344,10 @@ class Commit:
                     self.report(machine.ConflictRuledOut(revision_of(later)))
 
     def merge(self, later: FileStatus) -> None:
-        """Commit now if that will move the appends in a later revision, so that no program sees them move."""
+        """Commit now if the file was emptied and written here, and another client has appended to it (`later`).
+
+        The commit moves those appends behind the written data. No program may see them at their old offsets first.
+        """
         if not self._needs_merge(later):
             return
         with self.lock:
@@ -348,7 +362,10 @@ class Commit:
             return not rules.yields_to(self.state, later, self.yielding())
 
     def settle(self) -> None:
-        """Commit failed changes that are superseded or hide a later revision, or raise. New changes apply to that."""
+        """Before a new change, finish a failed commit that keeps a later revision from becoming the base, or raise.
+
+        The new change must apply to that revision, and must not go to the trash with changes that it supersedes.
+        """
         layers = self._layers
         with layers.lock:
             ahead = layers.ahead
@@ -368,12 +385,13 @@ class Commit:
 
     @property
     def _written_ns(self) -> int:
+        """The time of the last write. After an unmount, only the previous daemon's record tells."""
         return self._inherited_ns if self._services.handover.is_unmounted else self._layers.mtime_ns
 
     def _has_pod_left(self) -> bool:
         """Return whether failed or unsent changes belong to a pod that has left the mount.
 
-        A mount cannot tell its pods apart. A writer that has ended counts as part of any that has left since.
+        A mount cannot tell its pods apart. It assumes so if the writer has ended, and any pod has left since its write.
         """
         services = self._services
         is_unmounted = services.handover.is_unmounted
@@ -384,7 +402,10 @@ class Commit:
         return is_unmounted or not services.is_writer_running(self._node)
 
     def _is_behind_other_pods(self) -> bool:
-        """Return whether a pod has started since, or appends were overtaken. Dirty ranges yield as they commit."""
+        """Return whether a pod has started elsewhere since the last write, or the file has changed under its appends.
+
+        Dirty ranges need no such check here, because their commit detects a later revision and yields to it.
+        """
         with self._preparing():
             if self._written_ns < self._services.pods.last_start_ns():
                 return True

@@ -1,4 +1,8 @@
-"""Converts between the state of a file's commit and its record in the handover state, whose format is frozen. Pure."""
+"""Converts between the state of a file's commit and the record from which the next daemon continues it. Pure.
+
+The record is a part of the handover state. Other releases read it, so its format must not change, and some of its
+fields have other names than here. `State` and `History` document the fields.
+"""
 
 from dfs.mount.buffers.layers import Layers
 from dfs.mount.commit.history import History
@@ -35,7 +39,10 @@ def record_of(state: State, layers: Layers, *, writers: tuple[int, ...], tail_se
 
 
 def state_of(record: FileState, *, is_outdated: bool) -> State:
-    """Return the state in which a daemon continues from a record."""
+    """Return the state in which a daemon continues from a record.
+
+    `is_outdated`: the record is from a copy of the handover state, so another daemon may have committed its changes.
+    """
     history = History(
         tried_size=record.tried_size,
         emptied=record.emptied,
@@ -57,7 +64,7 @@ def state_of(record: FileState, *, is_outdated: bool) -> State:
 
 
 def _phase_of(record: FileState) -> Phase:
-    """A stale file has no record. Its handles are marked instead."""
+    """Return the recorded phase. It is never STALE: such a file has no record, and its handles are marked instead."""
     if record.is_late:
         return Phase.LATE
     return Phase.FAILED if record.has_failed else Phase.NORMAL

@@ -1,4 +1,9 @@
-"""Decides what becomes of the uncommitted changes of a file. No I/O."""
+"""Decides what becomes of the uncommitted changes of a file that may have changed since their *base* revision. No I/O.
+
+Changes are normally merged with what other clients have written. That can be wrong for the retry of a failed commit:
+the user may have saved the file again elsewhere, and the retry would damage that newer content. Such changes
+*yield*: the other client's revision stays whole, and they go to the trash.
+"""
 
 import enum
 from bisect import bisect_left
@@ -38,11 +43,11 @@ class Footprint(NamedTuple):
 
     def conflicts_with(self, edits: EditSummary) -> bool:
         """Return whether another client has truncated the file below `end`, or written to the same bytes."""
-        if edits.min_size is not None and edits.min_size < max(1, self.end):
+        if edits.min_size is not None and edits.min_size < max(1, self.end):  # size 0 conflicts even if `end` is 0
             return True
         for start, stop in edits.written:
             count = bisect_left(self.written, (stop, 0))  # of the ranges that start before `stop`
-            if count and self.written[count - 1][1] > start:
+            if count and self.written[count - 1][1] > start:  # the last of them ends after `start`
                 return True
         return False
 
@@ -51,24 +56,26 @@ class Yielding(NamedTuple):
     """Marks failed changes of a closed file, against which another client's revision is probably the later one.
 
     They yield to any revision if they are the whole content, were made under a lock that the other client may hold by
-    now, or are sent after an unmount, when the user may have repeated the work on a new mount. If they are a part of a
-    rewrite, they yield only to edits that conflict with their `footprint`.
+    now, or are sent after an unmount, when the user may have repeated the work on a new mount. If they are the rest of
+    a file that was written in several commits, they yield only to edits that conflict with their `footprint`.
+
+    `rules.yielding` makes it, and sets `is_overtaken` and `own` only without a `footprint`.
     """
 
     footprint: Footprint | None = None
-    is_overtaken: bool = False  # their base is such a revision already
+    is_overtaken: bool = False  # their base has moved to another client's revision since they failed
     is_partial: bool = False  # they keep bytes of their base, which an empty revision would turn into zeros
-    own: FileStatus | None = None  # a revision after their base that their own truncation has made
+    own: FileStatus | None = None  # a later revision that their own truncation has made, and to which they do not yield
 
 
 class Facts(NamedTuple):
-    """`now` is the current status of the file whose changes were made on `base`; None if it is gone or unknown."""
+    """What is known about a file whose changes were made on the revision `base`."""
 
     base: FileStatus
-    now: FileStatus | None
-    is_rejected: bool
-    is_lost: bool
-    yields: Yielding | None
+    now: FileStatus | None  # its current status; None if it is gone or unknown
+    is_rejected: bool  # see `Outcome.REJECTED`
+    is_lost: bool  # see `Outcome.LOST`
+    yields: Yielding | None  # None if the changes are merged with any revision
 
 
 def is_changed(base: FileStatus, now: FileStatus) -> bool:
@@ -91,5 +98,6 @@ def outcome_of(facts: Facts) -> Outcome:
         return Outcome.MERGED
     if yields.own is not None and not is_changed(yields.own, now):
         return Outcome.MERGED
+    # A deleted file has no content to protect. Nor has an empty one, but partial changes would leave zeros in it.
     is_merge_harmful = now.link_count > 0 and (now.size > 0 or yields.is_partial)
     return Outcome.SUPERSEDED if is_merge_harmful else Outcome.MERGED

@@ -1,4 +1,10 @@
-"""Runs the state machine of one open file, and performs its effects. It makes no request to the cluster."""
+"""Runs the state machine of one open file, and performs its effects. It makes no request to the cluster.
+
+dfs.mount.commit.effects says what each effect is for, and dfs.mount.commit defines the terms. An effect changes up to
+three things: the file's layers, its `journal` in the handover state, and what its node says about the kernel's caches.
+There, `cached_revision` is the revision of the pages and `kernel_revision` that of the attributes. `NO_REVISION` marks
+them as invalid.
+"""
 
 import math
 import time
@@ -28,9 +34,9 @@ log = get_logger(__name__)
 
 
 class BaseReader(Protocol):
-    """The part of `dfs.mount.data.reader.Reader` that a new base outdates."""
+    """The part of `dfs.mount.data.reader.Reader` that must be updated when the base revision changes."""
 
-    file: DfsFile | None
+    file: DfsFile | None  # None makes the next read ask the masters for the file's locations
     newest_revision: int
 
     @property
@@ -38,7 +44,10 @@ class BaseReader(Protocol):
 
 
 class Performer:
-    """`report` replaces `state` and `losses` under the lock of the layers. Any thread may read them without it."""
+    """Holds the current state of one file's commit.
+
+    `report` replaces `state` and `losses` under the lock of the layers. Any thread may read them without it.
+    """
 
     def __init__(
         self, services: Services, node: Node, layers: Layers, *, reader: BaseReader, base: BaseRevision, scope: Scope
@@ -50,7 +59,7 @@ class Performer:
         self._base = base
         self.scope = scope
         self.journal = services.handover.file(node.id, self._record)
-        is_new = node.created_s is not None and not layers.base.size
+        is_new = node.created_s is not None and not layers.base.size  # this mount has created it, so a rewrite begins
         self.state = State(own_revision=layers.base.version if is_new else 0)
         self.losses: tuple[DfsError, ...] = ()  # see `effects.ReportLoss`
 
@@ -68,7 +77,7 @@ class Performer:
             self.report(result.then)
 
     def _perform(self, effect: Effect) -> None:
-        """The effects of a commit that succeeds come first, because the cases are tried in order."""
+        """Perform one effect. The cases are tried in order, so the frequent ones are here, and the others follow."""
         layers = self._layers
         node = self._node
         match effect:
@@ -169,6 +178,7 @@ class Performer:
         self._services.handover.calls.forget([self.journal.commit_key])
 
     def _restore(self, saved: Savepoint) -> None:
+        """Return the layers to their state before a truncation."""
         layers = self._layers
         later = layers.base
         if revision_of(later) != revision_of(saved.base):
@@ -195,7 +205,8 @@ class Performer:
             layers.keep_ctime(done.status)
         layers.release_frozen(effect.sent_attributes)
 
-        # The kernel has seen the writes, so its pages and its size stay valid if nobody else has changed the file.
+        # The kernel has seen the writes, so its pages and its size stay valid if nobody else has changed the file
+        # (`is_alone`). `DIRTY_REVISION` means that it has the attributes of the file with the uncommitted changes.
         before = revision_of(layers.base)
         after = revision_of(done.status) if done.is_alone else NO_REVISION
         node.cached_revision = after if node.cached_revision == before else NO_REVISION
@@ -204,7 +215,10 @@ class Performer:
         self.journal.end_commit()
 
     def _file_after(self, ranges: DirtyRanges, status: FileStatus) -> DfsFile | None:
-        """Return the revision that committed ranges have made of the base, with the extents that are still valid."""
+        """Return a reader of the revision `status` that reuses the cached locations outside the committed `ranges`.
+
+        Return None if those locations are not of the base, or if the file may have changed in other ways too.
+        """
         reader = self._reader
         if reader.file is None or revision_of(reader.file.status) != revision_of(self._layers.base):
             return None
@@ -226,7 +240,7 @@ class Performer:
         status = effect.status
         if effect.is_record:
             self._node.last_record = LastRecord(revision_of(status), self._base.tail_serial, layers.mtime_ns)
-        elif status.size == layers.base.size + layers.appended.sending_size:
+        elif status.size == layers.base.size + layers.appended.sending_size:  # no other client has appended
             layers.keep_ctime(status)
         layers.appended.drop_sent()
         layers.dirty_since_s = time.monotonic() if layers.is_dirty else 0.0

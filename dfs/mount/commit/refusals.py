@@ -142,7 +142,7 @@ class Refusals:
 
     def check_rewrite(self, node: Node) -> None:
         """Raise `QuotaExceeded` if too many other files wait for a quota of this one, and still do not fit."""
-        if not self._waiting or node in self._waiting:
+        if not self._waiting or node in self._waiting:  # a file that waits already does not add to their number
             return
         path = node.cached_path()
         waiting = self._waiting.copy()
@@ -185,11 +185,11 @@ class Refusals:
         request = m.ListQuotas(node.path, is_effective=True)
         deadline = Deadline.after(CHECK_TIMEOUT_S)
         try:
-            with self._client.waits.suspended():
+            with self._client.waits.suspended():  # fail at the deadline, instead of waiting for the end of an outage
                 quotas = self._client.core.masters.call(request, m.ListQuotasReply, deadline).entries
         except DfsError:
             quotas = ()
-        awaited = set(self._waiting.copy().values())
+        awaited = set(self._waiting.copy().values())  # the quotas for which a failed commit is waiting
         still_full = {quota.path for quota in quotas if quota.path in awaited or self._refuses_files(quota)}
         for directory in set(self._full_above(node)) - still_full:
             self._full.pop(directory, None)

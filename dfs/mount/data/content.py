@@ -2,11 +2,15 @@
 
 It joins the file's layers (dfs.mount.buffers.layers), its reader and its commit, and keeps the base revision current.
 The modules `writing`, `resizing` and `ordered_attributes` change it. A file that is only read has no `Commit` and no
-journal. Names do not appear here: a renamed or deleted file is read and committed like any other. The invariants:
+journal. Names do not appear here: a renamed or deleted file is read and committed like any other.
 
-1. The base follows the revisions of other clients, also under dirty data, unless a commit is in flight or a truncation
-   is waiting, or the first writes after one. It is read only while `dfs.mount.cache.freshness` allows that. Writes do
-   not depend on it, except in `writing._update_before_write`.
+The *base* is the committed revision on which the uncommitted changes lie; dfs.mount.commit defines the other terms.
+Each `asked_s` is the time at which a status was requested from the masters. The invariants:
+
+1. The base *follows* other clients: it moves to their latest revision, also under dirty data. It stays where it is if
+   that would alter the meaning of the changes, as during a commit or a truncation (`rules.may_follow`). It is read
+   only while `dfs.mount.cache.freshness` allows that. Writes do not depend on it, except in
+   `writing._update_before_write`.
 2. Dirty ranges and appended data do not wait at the same time: a write of one kind first commits the other.
 3. Changes take effect in program order. A change that cannot be queued commits the queue first. A truncation that
    removes stored bytes is committed immediately, unless it empties the file and the removed revision is known
@@ -14,7 +18,7 @@ journal. Names do not appear here: a renamed or deleted file is read and committ
 4. Each change is in the handover state before its request is answered.
 5. The base never passes from a revision that a restore has lost to one of the restored state. The content becomes
    *stale* instead: its handles fail, and later opens get a new `Content`.
-6. A change of access is never queued (dfs.mount.commit.access).
+6. A change of the mode, the owner or the ACL is never queued (dfs.mount.commit.access).
 """
 
 import time
@@ -57,12 +61,12 @@ class Content:
         self._lock = self.layers.lock
         self._reader = Reader(self._locate, services.memory, file)
         self._commit: Commit | None = None  # until `prepare_changes`
-        self._asked_s = asked_s  # of the last reply whose revision is the one that reads return
+        self._asked_s = asked_s  # of the last reply that has confirmed the base
         self._located_s = time.monotonic()
         self.is_failure_reported = False  # a program got the error of a commit, and nothing was written since
         self.granted_size = 0  # up to which the file may grow without a check of its quotas
         # Maintained by the handlers
-        self.user_count = 0
+        self.user_count = 0  # its handles and other users; `OpenFiles` closes it after the last one
         self.last_writer = 0, UNKNOWN  # the handle and the session of the last write that this daemon has received
         self.is_writable = False  # it was opened for writing; a mapping can write after the close
         self.is_created = False  # the last open has created it for writing
@@ -147,7 +151,7 @@ class Content:
 
     @property
     def scope(self) -> Scope:
-        """What decides on which locks the commits depend."""
+        """The file and its writers, which determine the locks that its commits depend on (dfs.mount.remote.fencing)."""
         return Scope(self.node.inode, self.writers, self.layers.author)
 
     @property
@@ -260,6 +264,8 @@ class Content:
             raise Conflict(f"{status.path!r} has been replaced by another file")
         self.check_rejected()
         base = self.layers.base
+        # Three things suggest a restore: an older revision, unless it was requested before this mount's last change; a
+        # large jump in the revision numbers; and missing records. `check_lost` finds out.
         is_older = revision_of(status) < revision_of(base) and asked_s >= self.node.changed_s
         is_newer = revision_of(status) > revision_of(base)
         if is_older or is_distant(base, status) or (is_newer and self._are_records_lost()):
@@ -272,7 +278,7 @@ class Content:
     def take_in(
         self, status: FileStatus, asked_s: float = NEVER, before: FileStatus | None = None, *, is_own: bool = False
     ) -> Revision:
-        """Do what `update` does, for a status that no restore separates from the base. This makes no request."""
+        """Do what `update` does, but without its checks for a lost base and for conflicts. This makes no request."""
         layers = self.layers
         revision = revision_of(status)
         with self._lock:
@@ -284,11 +290,12 @@ class Content:
             if status.ctime_us != base.ctime_us or status.link_count != base.link_count:
                 self._take_attributes(status, asked_s, is_own=is_own)
             is_newer = revision > revision_of(base)
+            # An older revision is no mere late reply if the base was the same at the time of the request.
             is_restored = before is base and revision < revision_of(base) and not has_changes
             if is_restored or (is_newer and self._may_follow(status)):
                 self._follow(status)
             elif is_newer or layers.ahead is not None:
-                layers.follow_access(status)
+                layers.follow_access(status)  # the content stays, but a chmod or chown applies at once
             if revision <= revision_of(layers.base):
                 self._asked_s = max(self._asked_s, asked_s)
             return NO_REVISION if has_changes else revision
@@ -298,7 +305,7 @@ class Content:
         layers = self.layers
         base = layers.base
         is_later = status.ctime_us > base.ctime_us
-        if is_set_back(status.ctime_us, base.ctime_us):  # then only the order of the requests tells
+        if is_set_back(status.ctime_us, base.ctime_us):  # the cluster's clock was reset, so go by the request times
             is_later = is_own or (asked_s >= self._asked_s and self._nodes.freshness.is_latest(asked_s, self.node))
         if is_later and revision_of(status) == revision_of(base):
             layers.base = status
@@ -322,7 +329,7 @@ class Content:
     def catch_up(self, status: FileStatus) -> None:
         """Commit the changes that have kept `update` from following `status`, so that the size includes its data.
 
-        The part that a failed commit has stored needs none, because the size includes it already.
+        Up to `tried_size`, the growth may stem from this file's own failed commit, which the size includes already.
         """
         if self._commit is None or revision_of(status) <= revision_of(self.layers.base):
             return
@@ -401,7 +408,10 @@ class Content:
             return inline_bytes(file)
 
     def read(self, offset: int, size: int, *, is_direct: bool = False) -> memoryview:
-        """Return `size` bytes, or fewer at end of file. With `is_direct` the kernel has not checked the size."""
+        """Return `size` bytes, or fewer at end of file.
+
+        `is_direct`: the read bypasses the page cache, so the kernel has not checked the file's size.
+        """
         layers = self.layers
         if layers.appended.data and offset + size > layers.dirty.size:  # it has no offset until it is committed
             self.commit()
@@ -414,7 +424,7 @@ class Content:
             self.require_usable()
             size = max(0, min(size, layers.dirty.size - offset))
             wanted = [(offset, size)] if size else []
-            buffers = self.services.memory.read_buffers  # they are not zeroed
+            buffers = self.services.memory.read_buffers  # not zeroed, as `copy_into` would require
             view = memoryview(bytearray(size)) if layers.has_ranges else buffers.take(size)
             if layers.dirty.is_dirty:
                 wanted = layers.dirty.copy_into(view, offset, wanted)
@@ -430,7 +440,7 @@ class Content:
         """Return whether a read up to `end` needs no request to the masters first.
 
         Reads into the page cache keep their revision until the kernel learns of a new one, because it pads a file that
-        is shorter than it expects with zeros. `dfs.mount.data.page_cache` ends that.
+        is shorter than it expects with zeros. `dfs.mount.data.page_cache` tells it about new revisions.
         """
         with self._lock:
             if self._reader.file is None:
@@ -440,7 +450,7 @@ class Content:
             return self.is_current and (end <= self.layers.dirty.size or is_end_current(self._located_s))
 
     def _locate(self, offset: int, size: int, *, retain: bool = False) -> DfsFile:
-        """Locate a range of the current revision. Return its file, and keep it unless a later revision is known."""
+        """Implement `reader.Locate`. Keep the file for further reads, unless a later revision is known."""
         asked_s = time.monotonic()
         before = self.status
         self._located_s = asked_s
@@ -505,7 +515,7 @@ class Content:
             raise
 
     def _hide_mtime(self) -> None:
-        """Show the time of the last write instead of the queued one, until the failed data is stored."""
+        """Hide the queued mtime until the failed data is stored. `Layers._shown_attributes` says why."""
         layers = self.layers
         with self._lock:
             if self.has_failed and layers.has_writes and layers.new.mtime_us is not None and not layers.hides_mtime:
@@ -556,7 +566,8 @@ class Content:
             return
         with self._lock:
             state = self._commit.state
-            may_matter = state.phase is Phase.FAILED or bool(state.own_revision)  # the next check visits all handles
+            # `WritersGone` affects only a failed commit or a rewrite. Test that first: `has_writers` is slow.
+            may_matter = state.phase is Phase.FAILED or bool(state.own_revision)
             if may_matter and not self.services.has_writers(self.node):
                 self._commit.report(machine.WritersGone())
 

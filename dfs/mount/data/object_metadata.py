@@ -59,7 +59,8 @@ class ObjectMetadata:
         if encoded is None:
             raise PermissionError(errno.EPERM, os.strerror(errno.EPERM))
         value = portable.decode(encoded)
-        if flags and not self._calls.pending:  # otherwise the previous daemon has checked, and may have made the change
+        # Pending calls mean that a crashed daemon has begun this request. It has checked, and may have made the change.
+        if flags and not self._calls.pending:
             exists = PORTABLE_XATTR in portable.exported(shown)
             if flags & XATTR_CREATE and exists:
                 raise AlreadyExists(f"extended attribute {PORTABLE_XATTR!r} already exists")
@@ -109,7 +110,7 @@ class ObjectMetadata:
         with suppress(*GONE):
             if content.is_appended:
                 status = self._sealed(node, content)
-            if _has_value(status):
+            if _has_value(status):  # nothing has removed it so far, but a later write may
                 return False
             verified = self._verified(node, status, value)
             if portable.applies_to(value, verified, node.name, status.mtime_us):
@@ -126,7 +127,7 @@ class ObjectMetadata:
         node = content.node
         value = portable.of_status(before)
         with suppress(DfsError):  # no program has asked for this, so none is told of a failure
-            if _has_value(status):
+            if _has_value(status):  # nothing has removed it so far, but a later write may
                 return False
             is_rewritten = status.size == before.size and content.written_size >= status.size
             if not is_rewritten:
@@ -160,7 +161,10 @@ class ObjectMetadata:
             self._send(node, content, new, status.version)
 
     def _sealed(self, node: Node, content: Content | None) -> FileStatus:
-        """Return the current status, after sealing an open tail. A later seal would remove the metadata."""
+        """Return the current status, after sealing the file's open tail, the chunk that takes record appends.
+
+        Sealing changes the content, so doing it later would remove the metadata.
+        """
         status = self._client.lookup(node.path)
         if not isinstance(status, GrowingStatus):
             return status

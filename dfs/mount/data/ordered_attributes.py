@@ -1,8 +1,11 @@
 """Changes the attributes of an open file, in order with its uncommitted data.
 
 An mtime waits in the queue behind dirty data, whose commit would otherwise overwrite it. Any other change is stored
-before its call returns. A change of *access* (dfs.mount.commit.access) must not expose bytes that the dirty data has
-replaced, so that data is committed first, in the same call if possible.
+before its call returns.
+
+A change of *access* (mode, owner, ACL or capabilities) must not expose bytes that the dirty data has replaced: a
+program may overwrite a secret and then make the file readable. The data is therefore committed first, in the same call
+if possible. A change that is stored before earlier data *overtakes* it.
 """
 
 import time
@@ -48,10 +51,10 @@ def _send(content: Content, new: NewAttributes) -> None:
         status = send_attributes(content.services.client, content.services.nodes, content.node, new)
         content.update(status, is_own=True)
     except DfsError as error:
-        if error.may_have_happened:  # it can still be applied after the `Stat` of `_queue_ctime_instead`
+        if error.may_have_happened:  # it may yet be applied, so `_queue_ctime_instead` must not trust a lookup any more
             content.is_created = False
         raise
-    if commit.state.clears_set_ids and _has_set_ids(new):  # the writes that it was meant for never came
+    if commit.state.clears_set_ids and _has_set_ids(new):  # the next commit must not clear bits that were just set
         with content.layers.lock:
             commit.report(machine.SetIdsMarked(must_clear=False))
     if any(name == CAPABILITY for name, _ in new.xattrs):
@@ -61,14 +64,15 @@ def _send(content: Content, new: NewAttributes) -> None:
 def _queue_ctime_instead(content: Content, new: NewAttributes) -> bool:
     """Queue a change of only the ctime if a new file has these attributes already. Return whether it is queued.
 
-    rsync sets the mode that it has created a file with, and tar and SQLite the owner. A `Stat` orders that among the
-    changes of other clients without a Raft entry.
+    rsync sets the mode that it has created a file with, and tar and SQLite the owner. A lookup, which needs no Raft
+    entry, confirms that no other client has changed them since.
     """
     commit = content.prepare_changes()
     client = content.services.client
     if not content.is_new or commit.state.clears_set_ids or not is_redundant(content.status, new):
         return False
-    if new.mode is not None and client.delegations.fence():  # the masters check a token only in a mutation
+    # If the caller holds a lock, it has a fencing token, which the masters check in a mutation but not in a lookup.
+    if new.mode is not None and client.delegations.fence():
         return False
     asked_s = time.monotonic()
     status = client.lookup(content.node.path)
@@ -85,7 +89,8 @@ def _queue_ctime_instead(content: Content, new: NewAttributes) -> bool:
 def _commit_with(content: Content, new: NewAttributes) -> bool:
     """Commit the changes that precede a change of access. Return whether that commit has also set `new`.
 
-    Unless it would expose replaced bytes, it may overtake a bare truncation, and data that cannot be stored now.
+    If `_may_overtake` allows it, two kinds of changes stay uncommitted: a truncation to size 0 that no data has
+    followed yet, and changes whose commit fails.
     """
     layers = content.layers
     client = content.services.client
@@ -113,11 +118,11 @@ def _may_overtake(content: Content, new: NewAttributes) -> bool:
     layers = content.layers
     assert layers.lock.locked()
     state = content.prepare_changes().state
-    if layers.is_in_flight or sets_access(layers.new):
+    if layers.is_in_flight or sets_access(layers.new):  # their commit may set attributes too, and undo `new`
         return False
-    if new.mtime_us is not None or not may_join_commit(new):
+    if new.mtime_us is not None or not may_join_commit(new):  # it sets more than the mode, the owner or a minimal ACL
         return False
-    if state.clears_set_ids and _has_set_ids(new):
+    if state.clears_set_ids and _has_set_ids(new):  # their commit would clear the bits again
         return False
     return rules.only_adds(state, layers) or exposes_nothing(layers.base, new)
 

@@ -39,8 +39,9 @@ log = get_logger(__name__)
 def refresh_pages(content: Content, notify: Callable[[Notification], None] | None, *, may_commit: bool = False) -> bool:
     """Revalidate a file, drop its pages if they are stale, and return whether they are current now.
 
-    Dropping pages waits for running reads, so a request thread passes no `notify`, and stale pages then stay. With
-    `may_commit`, a running or failed commit that keeps the file at its old revision is finished.
+    `notify` sends an invalidation to the kernel. That waits for running reads, so a thread that serves requests passes
+    None, and stale pages then stay. Uncommitted changes can keep reads at an old revision, in which case `revalidate`
+    returns `NO_REVISION`. With `may_commit`, those changes are then committed.
     """
     node = content.node
     asked_s = time.monotonic()
@@ -48,8 +49,8 @@ def refresh_pages(content: Content, notify: Callable[[Notification], None] | Non
         revision = content.revalidate()
         if revision == NO_REVISION and may_commit:
             content.commit()
-    except GONE:  # what is cached is all that is left, unless a restore has lost it
-        content.check_lost()
+    except GONE:  # no later revision will come, so the pages stay valid
+        content.check_lost()  # unless a restore of the masters is why the file is gone
         node.pages_s = asked_s
         return True
     if not may_keep_pages(node.cached_revision, revision, is_dirty=False):
@@ -80,7 +81,8 @@ def refresh_size(content: Content, sizes: InodeSizes, notify: Callable[[Notifica
         notify(k.invalidate_inode(node.id, with_pages=False))  # the kernel discards the replies in flight
         if size:
             sizes.extend(node.id, size)
-        # That can only raise the kernel's size. To lower it, the kernel must fetch it again.
+        # That can only raise the kernel's size. If it may be too large, or the reply to a SETATTR may still overwrite
+        # it, the kernel must fetch it again.
         was_setattr_pending = bounds.take_pending_setattr()
         if was_setattr_pending or max(old_high, size) > content.size:  # the file may have shrunk meanwhile
             path = content.find_mounted_path()
@@ -91,7 +93,7 @@ def refresh_size(content: Content, sizes: InodeSizes, notify: Callable[[Notifica
 
 
 def note_direct_write(node: Node) -> None:
-    """Suspect the pages of a file after a write that bypassed them, if a read may have raced with it.
+    """Mark the pages of a file as stale after a write that bypassed them, if a read may have raced with it.
 
     Some kernels drop the written range only before they send the write, so a read can cache the old bytes again.
     """
@@ -132,7 +134,7 @@ class PageFollower:
         try:
             if self._is_due(content.node):
                 refresh_pages(content, self._notify)
-        except DfsError as error:  # it stays due
+        except DfsError as error:  # the next `follow` tries again
             log.debug("mount_file_not_revalidated", path=content.node.shown_path, reason=error.message)
         except Exception:  # the executor would swallow it
             log.exception("mount_revalidation_crashed", path=content.node.shown_path)

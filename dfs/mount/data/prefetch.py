@@ -1,4 +1,6 @@
-"""With `nocto`, prefetches the statuses, locations and data of the files of a directory that is read in name order.
+"""Prefetches the statuses, locations and data of the files of a directory that is read in name order.
+
+It needs the mount option `nocto`, with which an open may use a cached status instead of asking the masters.
 
 Two calls fetch a *window*: the statuses and locations of the next files, with their inline data. Small files that share
 a chunk form a *run*, which is read as a whole when a program reads the first of them. A prefetched file is used for one
@@ -52,7 +54,7 @@ class _File:
     located: LocatedFile  # its entry in `reply`
     reply: m.LocateManyReply  # that located its window
     asked_s: float  # when its window was requested
-    changes: int  # `Node.changes` of its directory at that time
+    changes: int  # how often the entries of its directory had changed by then (`Node.changes`)
     run: Run | None = None  # the read that also covers its neighbors, until it has been tried
     data: bytes = b""  # its content, once the run has been read
 
@@ -121,7 +123,7 @@ class Prefetcher:
         directory = self._use_directory(parent)
         previous_name = directory.last_name
         directory.last_name = node.name
-        if not previous_name or node.name < previous_name:
+        if not previous_name or node.name < previous_name:  # a new sequence starts
             directory.in_order = 0
             directory.window_end = ""
         elif node.name > previous_name:
@@ -156,11 +158,11 @@ class Prefetcher:
         asked_s = file.asked_s
         freshness = self._nodes.freshness
         if not (freshness.is_latest(asked_s, node) and freshness.is_listed_current(asked_s, node.inode)):
-            return None
+            return None  # a change of the file was reported since, or may have been missed
         if time.monotonic() - asked_s > AGE_MAX_S:
             self._use_directory(parent).window_end = ""  # so that this miss can start a new window
             return None
-        return file if freshness.is_current(asked_s) else None
+        return file if freshness.is_current(asked_s) else None  # while the change feed is down, it expires sooner
 
     def _fetch_window(self, parent: Node, directory: _Directory, previous_name: str, name: str) -> None:
         """Replace the window of a directory by one that starts at `name`, if that follows `previous_name` closely."""
@@ -175,7 +177,7 @@ class Prefetcher:
             request = m.ListDirectory(parent.path, after=previous_name, limit=directory.window)
             entries = self._client.core.ask(request, m.ListDirectoryReply).entries  # each `path` is only a name
             if any(entry.path == name for entry in entries[: SKIPPED_MAX + 1]):
-                self._nodes.watch_listed(entries, asked_s)
+                self._nodes.watch_listed(entries, asked_s)  # so that the change feed reports them
                 files = self._locate(path, [entry for entry in entries if entry.path >= name], asked_s, changes)
                 is_cut_short = any(file.reply.has_more for file in files.values())
                 directory.window_end = max(files) if is_cut_short else entries[-1].path

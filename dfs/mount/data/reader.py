@@ -1,4 +1,9 @@
-"""Reads the committed bytes of an open file, and finds its holes."""
+"""Reads the committed bytes of an open file, and finds its holes.
+
+To *locate* a file is to ask the masters where the extents of its current revision are. The result is a `DfsFile`, which
+reads that one revision. It locates further ranges as needed, and raises `Conflict` if another client has replaced the
+revision by then. The reader then continues with the current one.
+"""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -19,13 +24,20 @@ HOLE_ALIGNMENT: Final = 4096  # holes are reported in whole blocks, as QEMU requ
 
 
 class Locate(Protocol):
-    """Opens the current revision of the file, and locates a range of it."""
+    """Opens the current revision of the file, and locates a range of it.
+
+    With `retain`, the leader keeps that revision readable even if the file changes, which avoids the next `Conflict`.
+    """
 
     def __call__(self, offset: int, size: int, *, retain: bool = False) -> DfsFile: ...
 
 
 class Reader:
-    """`file` is the base revision or a later one. It and `newest_revision` are guarded by the lock of the layers."""
+    """Reads one open file from the cluster. Its owner, `Content`, adds the uncommitted changes.
+
+    `file` is None until the file is located. It has the revision on which those changes lie (the *base*), or a later
+    one. The lock of the file's `Layers` guards `file` and `newest_revision`.
+    """
 
     def __init__(self, locate: Locate, memory: Memory, file: DfsFile | None) -> None:
         self._locate = locate
@@ -36,7 +48,7 @@ class Reader:
 
     @property
     def is_growing(self) -> bool:
-        """Whether the file had an open tail when it was located."""
+        """Whether the file had an open tail, a chunk that takes record appends, when it was located."""
         file = self.file
         return file is not None and isinstance(status_of(file), GrowingStatus)
 
@@ -47,7 +59,10 @@ class Reader:
             self.file = file
 
     def read(self, file: DfsFile, view: memoryview, offset: int, wanted: list[Range], *, is_direct: bool) -> None:
-        """Read the `wanted` ranges into `view`, which starts at the file offset `offset`."""
+        """Read the `wanted` ranges into `view`, which starts at the file offset `offset`.
+
+        `is_direct`: the read bypasses the page cache, so the kernel does not read ahead.
+        """
         is_sequential = offset == self._next_offset
         self._next_offset = offset + len(view)
         for start, length in wanted:
@@ -60,17 +75,18 @@ class Reader:
                 except Conflict:  # the file had to locate an extent, and its revision has been replaced
                     if attempt == CONFLICTS_MAX:
                         raise
-                    # A range that takes several replies must not lose every race against a busy writer.
+                    # A busy writer could interrupt every attempt, so retain the revision after the second conflict.
                     file = self._locate(start, BLOCK_SIZE if reads_ahead else length, retain=attempt > 1)
-            part[read_size:] = bytes(length - read_size)  # another client has truncated the file
+            part[read_size:] = bytes(length - read_size)  # zeros, if another client has truncated the file
 
     def _read_ahead(self, file: DfsFile, start: int, part: memoryview) -> int:
         """Read like `readinto_at`, through the readahead block. The revision of a `DfsFile` is immutable."""
+        end = start + len(part)
         block = self._memory.block(self)
-        if block is None or block.file is not file or not 0 <= start - block.offset <= len(block.data) - len(part):
-            block = Block(file, start, file.read_at(start, BLOCK_SIZE))
+        if block is None or block.file is not file or start < block.offset or end > block.offset + len(block.data):
+            block = Block(file, start, file.read_at(start, BLOCK_SIZE))  # the old block lacks some of these bytes
             self._memory.set_block(self, block)
-        found = memoryview(block.data)[start - block.offset :][: len(part)]
+        found = memoryview(block.data)[start - block.offset : end - block.offset]
         part[: len(found)] = found
         return len(found)
 
@@ -95,15 +111,18 @@ class Reader:
 def aligned_seek(
     skip_holes: Callable[[int], int], skip_data: Callable[[int], int], offset: int, size: int, *, to_hole: bool
 ) -> int:
-    """Find the next hole or data as a file system with blocks does: a block that has any data counts as data."""
-    block = offset - offset % HOLE_ALIGNMENT
+    """Find the next hole or data as a file system with blocks does: a block that has any data counts as data.
+
+    `skip_holes` returns the first offset with data from a given one on, and `skip_data` the first one in a hole.
+    """
+    block = offset // HOLE_ALIGNMENT * HOLE_ALIGNMENT
     while block < size:
         data = skip_holes(block)
-        data_block = size if data >= size else data - data % HOLE_ALIGNMENT
+        data_block = size if data >= size else data // HOLE_ALIGNMENT * HOLE_ALIGNMENT
         if not to_hole:
             return max(offset, data_block)
-        if data_block > block:
+        if data_block > block:  # `block` has no data
             return max(offset, block)
         end = skip_data(data)
-        block = end + -end % HOLE_ALIGNMENT
+        block = (end + HOLE_ALIGNMENT - 1) // HOLE_ALIGNMENT * HOLE_ALIGNMENT  # the first block after that data
     return size

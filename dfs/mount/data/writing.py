@@ -2,7 +2,8 @@
 
 The write is acknowledged as soon as it is buffered, and the mount keeps it until it is committed. What a commit would
 refuse must therefore be refused here: a size beyond the cluster's limit or a quota, and data for which there is no
-memory (dfs.mount.commit.refusals).
+memory (dfs.mount.commit.refusals). dfs.mount.buffers.memory defines *scarce*, *full* and *exhausted*, and
+dfs.mount.commit the other terms.
 """
 
 import time
@@ -23,8 +24,9 @@ log = get_logger(__name__)
 
 
 def write(content: Content, offset: int, data: memoryview, draft: bytes = b"", *, is_mapped: bool = False) -> None:
-    """Buffer a write with the secret of its writer. If the memory is full, commit, and raise the commit's error.
+    """Buffer a write. If the memory is full, commit, and raise the commit's error.
 
+    `draft` identifies the file handle; see `DirtyRanges.attribute_to`.
     `is_mapped`: the data comes from a mapping, so it is already acknowledged and no quota refuses it early.
     """
     commit = content.prepare_changes()
@@ -34,21 +36,21 @@ def write(content: Content, offset: int, data: memoryview, draft: bytes = b"", *
     check_size(content, end)
 
     # Bring the file to the state to which the write applies.
-    if layers.appended.data:
+    if layers.appended.data:  # it has no offset until it is committed
         content.commit()
     state = commit.state
-    if state.phase is Phase.LATE:
+    if state.phase is Phase.LATE:  # an earlier writer has left failed changes, which may be superseded by now
         _update_before_write(content)
         commit.settle()
         state = commit.state
-    if state.history.empty_revision and not layers.has_ranges:
+    if state.history.empty_revision and not layers.has_ranges:  # the first write to an emptied file
         _update_before_write(content)
 
     # Refuse what could not be stored.
     is_first_overwrite = not is_mapped and not layers.has_ranges and offset < layers.base.size
-    if is_first_overwrite and services.memory.is_scarce:  # in a versioned directory, it needs room
+    if is_first_overwrite and services.memory.is_scarce:  # in a versioned directory, even that uses up quota
         services.refusals.check_rewrite(content.node)
-    _make_room(content, 0 if is_mapped else end)
+    _make_room(content, 0 if is_mapped else end)  # no quota refuses an end of 0
 
     with layers.lock:
         if commit.state.phase is not Phase.NORMAL:
@@ -59,6 +61,7 @@ def write(content: Content, offset: int, data: memoryview, draft: bytes = b"", *
         content.is_failure_reported = False
         is_chunk_full = layers.dirty.written >= services.chunk_size
 
+    # A full chunk is committed in the background. After a failure, the writer waits instead, and gets the error.
     if services.memory.is_full or (is_chunk_full and content.has_failed):
         content.commit()
     elif is_chunk_full:
@@ -66,14 +69,15 @@ def write(content: Content, offset: int, data: memoryview, draft: bytes = b"", *
 
 
 def _update_before_write(content: Content) -> None:
-    """Take in what precedes a first write, if the masters answer soon.
+    """Learn what other clients have stored before this write, if the masters answer soon.
 
-    That is appends to an emptied file, which its commit must not move, or a revision that supersedes late changes.
+    The commit of an emptied file moves the appends of others behind its data, which is wrong for appends that preceded
+    the write. And failed changes that another client's revision has superseded must not be revived by the write.
     """
     services = content.services
-    if content.is_current or not services.nodes.freshness.is_tracked(time.monotonic()):  # not during an outage
+    if content.is_current or not services.nodes.freshness.is_tracked(time.monotonic()):  # untracked: an outage
         return
-    thread = ThreadPoolExecutor(1, "dfs-mount-lookup")  # those for commits may all be busy
+    thread = ThreadPoolExecutor(1, "dfs-mount-lookup")  # the shared threads may all be busy with commits
     asked_s = time.monotonic()
     reply = thread.submit(services.client.lookup, content.node.path)
     thread.shutdown(wait=False)
@@ -95,7 +99,8 @@ def append(content: Content, data: memoryview, request: int = 0, thread: int = 0
                 layers.append(data, request, thread)
                 content.is_failure_reported = False
                 return
-            layers.appended.expect_rest(0, thread)  # the kernel runs one append at a time
+            # The kernel runs one append at a time, so the previous one has ended, and the commit need not wait for it.
+            layers.appended.expect_rest(0, thread)
         content.commit()
 
 
@@ -123,7 +128,7 @@ def _make_room(content: Content, end: int) -> None:
     """Raise unless the quotas and the mount's memory can take a write that ends at this offset."""
     check_quotas(content, end)
     memory = content.services.memory
-    if content.has_failed:
+    if content.has_failed:  # before it holds even more memory, retry its commit, and fail the write with that
         with content.layers.lock:
             held_size = content.layers.written
         is_memory_needed = held_size > 0 and (memory.is_full or memory.is_scarce)
@@ -151,7 +156,7 @@ def _refuse_for_memory(content: Content) -> None:
 
 
 def check_quotas(content: Content, size: int) -> None:
-    """Raise `QuotaExceeded` if the file must not grow to this size. That also cancels a rewrite."""
+    """Raise `QuotaExceeded` if the file must not grow to this size. An uncommitted `O_TRUNC` is then undone too."""
     if size <= content.layers.size or (size <= content.granted_size and not content.has_failed):
         return
     try:
@@ -175,7 +180,7 @@ def _check_growth(content: Content, size: int) -> None:
         is_exact = not was_committing and _growth(content, size) == growth and layers.frozen is None
         if is_exact:
             raise
-        with content.prepare_changes().lock:
+        with content.prepare_changes().lock:  # waits for the running commit
             granted = refusals.check_growth(content.node, _growth(content, size), layers.base.replication)
     content.granted_size = size + granted
 

@@ -10,6 +10,8 @@
 5. Set the attributes.
 
 The committer keeps no state about a file. Its caller decides when to commit, and what to do after a failure.
+dfs.mount.commit defines the terms, and `history.py` the fields of `history`. Calls are *pending* if an earlier attempt
+has recorded them, and this one has not replayed them yet.
 """
 
 import stat
@@ -48,7 +50,7 @@ from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, FileStatus, NewAttributes, NewExtent
 
 _NO_ATTRIBUTES: Final = NewAttributes()
-_REFUSALS: Final = (errors.AccessDenied, errors.QuotaExceeded, *NOT_STORED)  # these errors can hide a conflict
+_REFUSALS: Final = (errors.AccessDenied, errors.QuotaExceeded, *NOT_STORED)  # can occur before a conflict shows
 
 
 class _Progress(NamedTuple):
@@ -107,23 +109,25 @@ class Committer(ContentCalls):
         base = changes.base
         adds_bytes = ranges.written > 0 or ranges.size > ranges.kept
         yields = changes.yields if adds_bytes else None
-        if yields and yields.is_overtaken:
-            if not pending:  # no conflict would reveal the other client's revision, because it is the base
-                self._checks.refresh(target._replace(yields=yields), base)
+        if yields and yields.is_overtaken:  # the base itself is another client's revision, so no call will conflict
+            if not pending:
+                self._checks.refresh(target._replace(yields=yields), base)  # raises if the changes must yield
             yields = yields._replace(is_overtaken=False)
         if history.is_uncertain and not pending:
             base = self._base_after_uncertain_attempt(target, changes, yields)
 
-        # 2. Commit the truncation. It is forced on any revision of the file, unless it must keep the data of other
-        # clients, or the program was told that it has failed. Those are tried once, on `base`.
+        # 2. Commit the truncation. A cut, which removes stored bytes, is normally forced: after a conflict it is
+        # repeated on the other client's revision. Two kinds are tried only once, on `base`:
+        # - a delayed truncation (`emptied`), which must keep what other clients have stored since;
+        # - one for which the program got an error (`is_cut_refused`), which is skipped if the file has changed.
         is_cut = ranges.kept < base.size
-        if pending and not is_cut:
+        if pending and not is_cut:  # the earlier attempt may have cut a later and longer revision
             is_cut = any(isinstance(call, m.Truncate) and call.size == ranges.kept for call in pending)
         is_forced = is_cut and history.emptied is None and not history.is_cut_refused
         tries = CONFLICTS_MAX if is_forced else 1
         is_cut_skipped = False
         try:
-            if not ranges.kept:
+            if not ranges.kept:  # no old byte remains
                 progress = self._rewrite(target, base, changes, tries)
             elif is_cut:
                 status = self._truncate(target, base, ranges.kept, tries)
@@ -145,7 +149,7 @@ class Committer(ContentCalls):
             done, replayed = self._replay.finish_writes(target.path, done)
             committed = [*committed, *replayed]
 
-        # 4. Write the rest. It may yield from here on, because no replayed conflict can hide a success any more.
+        # 4. Write the rest. The replay is over, so a conflict now means another client, and the changes may yield.
         if yields and _is_anything_left(changes, committed, target.rules):
             target = target._replace(yields=yields)
             self._checks.refresh(target, done.status)
@@ -160,8 +164,9 @@ class Committer(ContentCalls):
     def _base_after_uncertain_attempt(self, target: Target, changes: Changes, yields: Yielding | None) -> FileStatus:
         """Return the revision to start from, after a failed attempt that may have extended the file.
 
-        If the program has truncated the file since, that excess must be removed again. The commit then starts from the
-        current revision, provided that the attempt can account for its size.
+        For example, the attempt wrote up to byte 100 (`tried_size`), and the program has since truncated the file to 40
+        (`min_size`). The other 60 bytes may be stored, and must then be cut off, so the commit starts from the current
+        revision. It does not if that is longer than 100 bytes, which only another client can have caused.
         """
         history = changes.history
         if history.tried_size <= changes.ranges.min_size:
@@ -183,11 +188,11 @@ class Committer(ContentCalls):
             attributes = with_mtime(attributes, changes.mtime_ns)
 
         done = None
-        if ranges.written == ranges.size and ranges.size <= self._write_back.file_size_max:
+        if ranges.written == ranges.size and ranges.size <= self._write_back.file_size_max:  # small, and without holes
             done = self._defer_rewrite(target.path, base, ranges, attributes)
         if done is None:
             parts = plan_replacement(ranges, target.rules)
-            if sum(part.length for part in parts) != ranges.size:
+            if sum(part.length for part in parts) != ranges.size:  # more writes follow, and then the attributes
                 attributes = _NO_ATTRIBUTES
             target = target._replace(is_small=ranges.size <= m.INLINE_FILE_SIZE_MAX)
             done = self._replace(target, base, parts, attributes, tries)
@@ -255,7 +260,11 @@ class Committer(ContentCalls):
         return commit_truncation(self._core, late, steps, earlier=Truncated(done.status, replayed=replayed))
 
     def _find_superseding_revision(self, path: str, changes: Changes, refusal: errors.DfsError) -> FileStatus | None:
-        """Return the revision to which the changes of a refused commit must yield, if there is one."""
+        """Return the revision to which the changes of a refused commit must yield, if there is one.
+
+        A commit can fail, as for a full quota, before any call has revealed the conflict. If a part of it may be
+        stored, a later revision proves nothing, because it may be this commit's own.
+        """
         may_be_stored = self._replay.has_changed_file() or refusal.may_have_happened or self._replay.pending()
         is_cut = changes.ranges.kept < changes.base.size and changes.history.emptied is None
         if not changes.yields or may_be_stored or is_cut:
@@ -369,7 +378,7 @@ class Committer(ContentCalls):
         outcome, now = self._checks.judge(path, base, yields=yields)
         if outcome is Outcome.SUPERSEDED:
             return
-        growth = size - now.size if size else 0
+        growth = size - now.size if size else 0  # `size` is 0 if there are only appends
         self._core.upload.check_quota(path, (growth + appended_size) * now.replication)
 
     def has_conflict(self, path: str, base: FileStatus, footprint: Footprint) -> bool:
@@ -381,7 +390,7 @@ class Committer(ContentCalls):
         return self._checks.facts(path, base)
 
     def is_tail_lost(self, serial: int) -> bool:
-        """Return whether a restore of the masters has lost the tail with this serial number."""
+        """Return whether a restore of the masters has lost the tail, a chunk for record appends, with this number."""
         return is_number_lost(self._core, serial)
 
 

@@ -3,6 +3,8 @@
 Data is stored in chunks first, and the call then makes those chunks a part of the file. Each call names the revision
 that it expects. If another client has changed the file, the call fails with `Conflict`, and is repeated on the current
 revision until it has used up its `tries`. `committer.py` decides which calls a commit needs, and in which order.
+
+`commit_plan.py` defines the *filled* and *kept* gaps between the written ranges of a call.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -27,6 +29,7 @@ class ContentCalls:
     """The base class of `Committer`. Thread-safe.
 
     A method that takes `done`, the result of the commit's earlier calls, returns the result after its own calls.
+    `done.is_alone` stays true for as long as no other client can have changed the file during the commit.
     """
 
     def __init__(self, client: MountClient) -> None:
@@ -96,11 +99,12 @@ class ContentCalls:
         if first_zeros is None and not write.filled:
             return self._write(target, done, write.parts)
 
+        # Zeros are safe beyond the end of the file. Such a call is valid for only this revision, so it has one try.
         are_zeros_safe = first_zeros is None or done.status.size <= first_zeros.offset
         are_gaps_safe = done.is_alone or not write.filled
         if are_zeros_safe and are_gaps_safe:
-            unwritten = list(write.filled)
-            if first_zeros is not None:  # the masters must not take them for an append
+            unwritten = list(write.filled)  # the masters leave these ranges out of their record of who wrote what
+            if first_zeros is not None:  # stored zeros at the old end of the file would count as an append
                 unwritten.append((first_zeros.offset, first_zeros.length))
             try:
                 parts = self._fill(target.path, done.status, write)
@@ -121,7 +125,7 @@ class ContentCalls:
             raise errors.Conflict(f"{status.path!r} was changed by another client")
         try:
             contents = file.read_ranges(write.filled)
-        except errors.DfsError:  # this must not prevent the commit
+        except errors.DfsError:  # the caller then writes the data without the gaps
             return None
         gaps: dict[int, Part] = {}
         for (offset, length), data in zip(write.filled, contents, strict=True):
@@ -204,15 +208,15 @@ class ContentCalls:
     ) -> Committed:
         """Call `send` with the revision `base`, and again with the current revision after each conflict.
 
-        A retry also accepts any later revision, so that a faster client cannot make all retries fail. Changes that may
-        have to yield do not, because each later revision must be judged.
+        The second argument of `send` lets the masters accept any later revision too. Retries use it, so that a faster
+        client cannot make them all fail. They do not if `target.yields`: each later revision must be judged then.
         """
         for attempt in range(tries):
             is_retry = attempt > 0
             accepts_later = is_retry and not target.yields
             try:
                 return Committed(send(base, accepts_later), is_alone=not is_retry)
-            except errors.Conflict as error:  # also with the current revision: a replayed call gets its recorded reply
+            except errors.Conflict as error:  # even if `base` is current, when the journal replays a recorded conflict
                 if "too_late" in error.details:  # the masters cannot merge a truncation, and a retry would not help
                     raise
                 base = self._checks.refresh(target, base)

@@ -1,8 +1,14 @@
 """Replays the recorded calls of an earlier attempt at a commit, before the next attempt sends new ones.
 
 An attempt can end without a reply to one of its calls, or the daemon can crash during it. The call journal
-(`dfs.mount.handover.calls`) then keeps the calls of that attempt. Each of them is *pending* until it is sent again, and
-the journal ensures that it takes effect at most once.
+(`dfs.mount.handover.calls`) then keeps the calls of that attempt. Each of them is *pending* until it is replayed.
+
+To replay a call, this module simply makes it again. The journal intercepts it on its way to the masters, matches it
+with the pending call, and returns the recorded reply, which may be an error. If it has no reply, it sends the recorded
+call, with the original call ID. Each call therefore takes effect at most once.
+
+An attempt goes on with other calls after some errors, such as a conflict. The replay skips those errors too, so that
+it reaches the calls that followed.
 """
 
 from collections.abc import Iterator
@@ -40,12 +46,13 @@ class Replay:
     def finish_replacement(self, path: str, attributes: NewAttributes) -> FileStatus | None:
         """Replay the calls that replace the content, until one succeeds. Return its result, or None if none does."""
         for sent in self._unreplayed(m.CommitFile):
+            # Unlike a write, a replacement also has a fallback after the last two errors (`truncation.by_edits`).
             with suppress(errors.Conflict, errors.LimitExceeded, errors.Unsupported, errors.AccessDenied):
                 return self._resend(replace(sent, attributes=attributes), path)
         return None
 
     def finish_writes(self, path: str, done: Committed) -> tuple[Committed, list[Range]]:
-        """Replay the writes on top of `done`. Return the new result, and the ranges of the writes that succeeded.
+        """Replay the writes. Return `done`, the commit's result so far, updated, and the ranges that were written.
 
         Each call holds all changes within its range. A replay therefore does not depend on how the earlier attempt,
         possibly by another release, divided the commit into calls.
@@ -57,6 +64,7 @@ class Replay:
             except errors.Conflict, errors.LimitExceeded:  # a later call may have written the range instead
                 done = Committed(done.status, is_alone=False)
             else:
+                # If the write expected the revision that the previous call made, no other client wrote in between.
                 done = Committed(status, is_alone=done.is_alone and sent.version == done.status.version)
                 length = sum(extent.length for extent in sent.extents)
                 replayed.append((sent.offset, length))
@@ -65,13 +73,18 @@ class Replay:
     def _unreplayed[T: m.Message](self, kind: type[T]) -> Iterator[T]:
         """Yield the pending calls of one type, while the caller replays them.
 
-        One replay consumes several recorded calls if the earlier ones failed at other paths, so each call is checked
-        again when its turn comes.
+        One replay can consume several pending calls. If the recorded reply is an error for another path, as from before
+        a rename, the journal goes on to the next call that matches. Each call is therefore checked when its turn comes.
         """
         for sent in self.pending():
             if isinstance(sent, kind) and any(sent is call for call in self.pending()):
                 yield sent
 
     def _resend(self, sent: m.CommitFile | m.WriteRange, path: str) -> FileStatus:
+        """Make a recorded call again, for the journal to intercept.
+
+        The new ID `call` reaches the masters only if each matching call has failed for another path. The call is then
+        valid only for the revision that it names, not for later ones, because other clients may have written since.
+        """
         reply = self._core.change(lambda call: replace(sent, call=call, path=path, accepts_later=False), m.StatReply)
         return reply.status

@@ -1,6 +1,7 @@
 """Asks the masters what has happened to a file since the revision that its uncommitted changes are based on.
 
-This module collects the facts. `outcome.py` decides what they mean for the changes.
+This module collects the facts. `outcome.py` decides what they mean for the changes. Normally they are merged with
+those of other clients. Changes that *yield* go to the trash instead, and the other client's revision stays whole.
 """
 
 from contextlib import suppress
@@ -45,7 +46,8 @@ class RevisionChecks:
     def judge(self, path: str, base: FileStatus, *, yields: Yielding | None) -> tuple[Outcome, FileStatus]:
         """Return the outcome of changes that were made on `base`, and the current status of their file.
 
-        Raise `Conflict` if another file has taken its place, or if `base` is lost or rejected.
+        Raise `Conflict` if another file has taken its place, or if `base` no longer exists because of a restore of the
+        masters (*lost*), or because they have refused a change that write-back had deferred (*rejected*).
         """
         now = self._lookup(path)
         if now.inode != base.inode:
@@ -54,7 +56,7 @@ class RevisionChecks:
         if outcome.is_stale:
             raise lost_error(now.path)
         if outcome is Outcome.SUPERSEDED and yields and yields.footprint:
-            # Changes with a footprint yield only to edits that conflict with it.
+            # These changes yield only if the other client has touched the same bytes, which takes another request.
             has_conflict = self.has_conflict(path, base, yields.footprint)
             outcome = Outcome.SUPERSEDED if has_conflict else Outcome.MERGED
         return outcome, now

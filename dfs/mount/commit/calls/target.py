@@ -10,8 +10,9 @@ from dfs.net.parts import FileStatus
 class Target(NamedTuple):
     """The file that a commit changes, and the options of the commit's calls.
 
-    While `yields` is set, a conflict can end the commit, because another client's later revision supersedes it. The
-    committer leaves it unset while a replayed conflict could hide a success of this commit.
+    After a conflict with another client, a commit normally continues on that client's revision. If `yields` is set, it
+    may give up instead (see `Yielding`). The committer leaves it unset while a conflict may be a replayed one. The
+    earlier attempt may have succeeded after that conflict, and the commit would then yield to its own revision.
     """
 
     path: str
@@ -24,6 +25,9 @@ class Target(NamedTuple):
     outcomes: set[Outcome] | None = None  # collects the outcome of each check of the file's revision
 
     def mtime_after(self, base: FileStatus) -> int:
-        """Return the mtime for a change of `base`. It must not hide a later write by another client."""
-        changed_ns = min(base.mtime_ns, base.ctime_us * 1000)
+        """Return the mtime for a change of the revision `base`: `mtime_ns`, or 0 for the time of the commit.
+
+        It is 0 if another client has written `base` after `mtime_ns`, because the mtime would otherwise move back.
+        """
+        changed_ns = min(base.mtime_ns, base.ctime_us * 1000)  # a program may have set the mtime to a future time
         return 0 if self.mtime_ns < changed_ns else self.mtime_ns

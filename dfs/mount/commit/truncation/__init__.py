@@ -1,7 +1,8 @@
 """The commit of a *late truncation*: a delayed truncation to size 0 of a file that another client has changed since.
 
 A mount commits `O_TRUNC` together with the data that follows it. The commit must remove the bytes that the file had
-when the program emptied it, and keep those that other clients have stored since.
+when the program emptied it (the *old* bytes), and keep those that other clients have stored since. This sense of "late"
+is unrelated to `Phase.LATE`.
 
 | Module | Job |
 | --- | --- |

@@ -1,12 +1,15 @@
 """Commits a delayed truncation to size 0 of a file that another client has changed since.
 
-The masters record the recent *edits* of each file, so they can remove the old bytes and keep the other client's in one
-command. If they no longer have the edits, the result depends on the file:
+The commit must remove the *old* bytes, which the file had when the program emptied it, and keep the other client's. The
+masters record the recent *edits* of each file, the kind and range of each change, so they can do that in one command.
+If they no longer have the edits, the result depends on the file:
 
 - If it had no old bytes, the data is an ordinary write. The bytes that this replaces go to the trash first.
 - If it has only grown behind its old bytes, the growth counts as an append, and `by_extents` commits the truncation.
-- If the truncation has no data and `History.may_keep_old` is set, `by_extents` commits it too.
-- In any other case the file becomes stale, because a wrong guess would keep old bytes or overwrite an append.
+- If no data follows the truncation, and no writer is left to get an error (`History.may_keep_old`), `by_extents`
+  removes the old bytes that it can identify.
+- In any other case the commit fails, and the file must be opened again. A wrong guess would keep old bytes or
+  overwrite an append.
 """
 
 from dfs import errors
@@ -26,7 +29,9 @@ def commit_truncation(core: Core, late: LateTruncation, steps: Steps, earlier: T
         return earlier
     now = steps.refresh()
     truncated = late.history.truncated
-    if truncated is not None and truncated.extents:  # this mount has committed the truncation and copied appends
+    if truncated is not None and truncated.extents:
+        # `by_extents` has committed it before, and stored the appends of others again. The masters saw a replacement of
+        # the whole content, so their edits no longer identify those appends.
         return truncation.repeat(truncated)
     return truncation.commit(now)
 
@@ -35,20 +40,22 @@ class TruncationByEdits(TruncationByExtents):
     """Lets the masters merge the truncation with the file's edits, and compares extents only if they cannot."""
 
     def commit(self, now: FileStatus) -> Truncated:
+        """Ask the masters to merge. Each handler below that does not raise falls back to the base class."""
         history = self._late.history
+        # `emptied` is set if the file had old bytes, and only `empty_revision` if it had none.
         emptied_revision = history.emptied.status.version if history.emptied else history.empty_revision
         try:
             status = self._steps.merge(now, emptied_revision)
         except errors.Unsupported:
-            pass  # the changes come from a saved state, and the file's edits precede the conversion of its cluster
+            pass  # the file was emptied before the cluster was upgraded to record edits
         except errors.AccessDenied:
             if history.emptied:  # without old bytes to remove, an append-only key may still write beyond the end
                 raise
         except errors.Conflict as error:
             if "too_late" not in error.details:  # the detail means that the masters lack the edits
                 raise
-            if self._old is None:
-                self.save_overwritten()  # the file may have been appended to
+            if self._old is None:  # nothing to remove, but the data may overwrite the appends of others
+                self.save_overwritten()
             elif not self._may_compare_extents(self._old):
                 raise
         else:

@@ -1,8 +1,10 @@
 """Commits a delayed truncation of a file that another client has changed, by comparing extents.
 
-The mount recorded the file's extents when the program emptied it. `extent_comparison` compares them with the current
-ones, and returns a plan that this module carries out. That is needed if the masters have dropped the file's edits, if
-the file has too many edits, and if a truncation is committed a second time.
+The commit must remove the *old* bytes, which the file had when the program emptied it, and keep the other client's. The
+mount recorded the file's extents at that time. `extent_comparison` compares them with the current ones, and returns a
+plan that this module carries out. The *parts* are the data that the program has written since.
+
+This is the fallback for when the masters cannot merge the truncation themselves (`by_edits`).
 """
 
 import itertools
@@ -30,18 +32,21 @@ class TruncationByExtents:
         self._core = core
         self._late = late
         self._steps = steps
-        is_committed = late.history.truncated is not None
+        is_committed = late.history.truncated is not None  # by an earlier commit, ahead of the data
         self._old = None if is_committed else late.history.emptied  # the bytes that are still to be removed
 
     def commit(self, now: FileStatus) -> Truncated:
         """Apply the truncation to a file whose current status is `now`."""
-        if self._old is None:
+        if self._old is None:  # the caller writes the data as usual
             return Truncated(now)
         status, has_sent_parts = self._compare_and_commit(self._old, resolve)
         return Truncated(status, is_complete=has_sent_parts and self._late.is_complete)
 
     def repeat(self, copied: Layout) -> Truncated:
-        """Put the data in front of the appends that an earlier commit of the truncation has `copied`."""
+        """Put the data in front of the appends of other clients.
+
+        An earlier commit had the truncation but no data yet. It left only those appends, as the revision `copied`.
+        """
         status, has_sent_parts = self._compare_and_commit(copied, resolve_again)
         if not has_sent_parts:
             self.save_overwritten()
@@ -75,7 +80,7 @@ class TruncationByExtents:
         for _ in range(CONFLICTS_MAX):
             try:
                 now = _traced_layout(self._core, self._late.path, recorded)
-                self._steps.refresh()  # it raises if the changes are superseded or lost
+                self._steps.refresh()  # it raises if the changes must no longer be applied
                 plan = make_plan(recorded, now)
                 if isinstance(plan, Erase):
                     return self._erase(now.status, plan), False
@@ -86,7 +91,7 @@ class TruncationByExtents:
 
     def _erase(self, status: FileStatus, plan: Erase) -> FileStatus:
         """Remove the old bytes from the revision of `status`; raise `Conflict` if the file has another revision."""
-        with self._steps.unrecorded():  # a successor derives its own calls from what is left of the old bytes
+        with self._steps.unrecorded():  # after a crash, the next daemon plans anew instead of replaying these calls
             for offset, length in plan.holes:
                 message = m.WriteRange(
                     call=NO_CALL,
@@ -143,7 +148,7 @@ def _trace(core: Core, extents: tuple[Extent, ...], origins: tuple[bytes, ...]) 
         try:
             reply = core.ask(m.TraceExtents(batch, origins), m.TracedExtents)
         except errors.LimitExceeded:
-            if len(batch) == 1:
+            if len(batch) == 1:  # it stays untraced
                 yield from batch
             else:
                 middle = len(batch) // 2

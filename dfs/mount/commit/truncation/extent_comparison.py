@@ -42,11 +42,15 @@ class _Unchanged(NamedTuple):
 
 
 def resolve(old: Layout, now: Layout) -> Replace | Erase:
-    """Return how to apply a truncation of `old` to a file that has since become `now`."""
+    """Return how to apply a truncation of `old` to a file that has since become `now`.
+
+    The result is `Replace` if other clients have at most appended. If they have written at an offset, their bytes must
+    stay there, so the old bytes around them are erased in place.
+    """
     old_size = old.status.size
     size = now.status.size
-    is_repacked = size == old_size and now.status.ctime_us == old.status.ctime_us
-    if now.status.version == old.status.version or is_repacked:
+    is_repacked = size == old_size and now.status.ctime_us == old.status.ctime_us  # compaction keeps the ctime
+    if now.status.version == old.status.version or is_repacked:  # the content is the same, so nothing is kept
         return Replace(appended=(size, 0))
 
     unchanged = list(_unchanged_ranges(old, now))
@@ -62,14 +66,18 @@ def resolve(old: Layout, now: Layout) -> Replace | Erase:
         # Old bytes at the end of the file are cut off, so that they leave no zeros behind.
         suffix_start, suffix_length = _merged(unchanged)[-1]
         last_data_start, _ = old_data[-1]
-        if suffix_start + suffix_length == size and last_data_start >= suffix_start:
+        ends_unchanged = suffix_start + suffix_length == size
+        if ends_unchanged and last_data_start >= suffix_start:  # and that end is more than a hole
             holes = [(offset, length) for offset, length in old_data if offset < suffix_start]
             return Erase(holes=holes, size=suffix_start)
     return Erase(holes=old_data, size=size)
 
 
 def resolve_again(copied: Layout, now: Layout) -> Replace | Erase:
-    """Return how to repeat a truncation whose result `copied` consists of appends. No byte is left to remove."""
+    """Return how to add the new data after the truncation alone was committed, with the result `copied`.
+
+    That revision has no old bytes, only the appends of other clients, which belong behind the new data.
+    """
     size = now.status.size
     if isinstance(resolve(copied, now), Replace):  # the file still consists of appends
         return Replace(appended=(0, size))

@@ -1,4 +1,8 @@
-"""The input and the result of the commit of a late truncation, which the package's docstring defines. No I/O."""
+"""The input and the result of the commit of a *late* truncation. No I/O.
+
+A mount commits `O_TRUNC` together with the data that follows it. It is late if another client has changed the file in
+between. The committer passes its operations as `Steps`, so that this package does not depend on it.
+"""
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
@@ -15,7 +19,7 @@ class LateTruncation(NamedTuple):
     path: str
     chunk_size: int
     ranges: DirtyRanges  # what the program has written since it emptied the file
-    history: History
+    history: History  # has the revision that the program has emptied
     parts: list[Part]  # the data to commit in the same call as the truncation
     is_complete: bool  # `parts` are all of `ranges`
 
@@ -23,9 +27,9 @@ class LateTruncation(NamedTuple):
 class Steps(NamedTuple):
     """The operations of the running commit that a truncation can use. The first four return the file's new status."""
 
-    # Look the file up. Raise if the changes are superseded or lost.
+    # Look the file up. Raise if the changes must no longer be applied (`RevisionChecks.refresh`).
     refresh: Callable[[], FileStatus]
-    # Given the current status and the emptied revision, send the parts with `CommitFile.emptied_version`.
+    # Given the current status and the emptied revision, let the masters replace that revision's bytes with the parts.
     merge: Callable[[FileStatus, int], FileStatus]
     # Replace the content with the given parts. Raise `Conflict` unless the given status is current.
     replace: Callable[[FileStatus, Iterable[Part]], FileStatus]
@@ -33,7 +37,7 @@ class Steps(NamedTuple):
     truncate: Callable[[FileStatus, int], FileStatus]
     # `Committer.store_in_trash`.
     store_in_trash: Callable[[str, str, FileStatus, DirtyRanges, int], str]
-    # Return a context in which calls bypass the call journal.
+    # Return a context in which calls are not recorded, so that no later attempt replays them.
     unrecorded: Callable[[], AbstractContextManager[None]]
 
 
