@@ -1,6 +1,8 @@
 """Applies a change of attributes to a node, in order with its other changes.
 
-If the node is an open file, its content queues or sends the change. Otherwise the change is sent immediately.
+An open file has a `Content` with its uncommitted writes, and the change may be queued behind those or committed with
+them (dfs.mount.data.ordered_attributes). For any other node, it is sent to the masters immediately.
+
 dfs.mount.handlers.attributes decodes the requests for such changes. Opens and writes cause them too, because they clear
 the set-id bits.
 """
@@ -59,7 +61,8 @@ class AttributeChanges:
         if content is None:
             send_attributes(self._client, self._nodes, node, new)
         elif not self._files.may_change(node) or self._grants.owners.gives_away(new):
-            # Sent with data, a change that the key may not make would fail the commit, or be ignored.
+            # The mount's access key may lack the right to this change. As part of a commit, it would then make the
+            # data fail too, or be ignored. So the data goes first, and the change gets its own reply.
             content.commit()
             status = send_attributes(self._client, self._nodes, node, new)
             content.update(status, is_own=True)
@@ -68,14 +71,14 @@ class AttributeChanges:
 
     def set_object_metadata(self, node: Node, value: bytes | None, flags: int = 0) -> None:
         """Set the portable S3 metadata of a node, or remove it if `value` is None. `flags` are those of setxattr(2)."""
-        # The masters would refuse a value only after the file has been read.
+        # These checks fail early. Otherwise the whole file would be read to verify a value that the masters refuse.
         if node.is_in_snapshot:
             raise os_error(errno.EROFS)
         if value is not None:
             self._grants.require(node, KeyRights.WRITE)
         content = self._contents.get(node)
         is_done = self._metadata.set(node, content, value, flags)
-        if not is_done:
+        if not is_done:  # it is not S3 metadata, but an ordinary attribute with the same name
             self.set_attributes(node, NewAttributes(xattrs=((PORTABLE_XATTR, value),), xattr_flags=flags))
         if content is not None:
             self._files.record_metadata(content)
@@ -83,7 +86,7 @@ class AttributeChanges:
     def drop_privileges(self, caller: k.Header, node: Node, *, unless_capable: bool = False) -> None:
         """Clear the set-id bits of a file before `caller` changes its data.
 
-        `unless_capable`: the kernel has not checked for CAP_FSETID, which preserves them.
+        A caller with CAP_FSETID keeps the bits. Pass `unless_capable` if the kernel has not checked for that already.
         """
         content = self._contents.get(node)
         if content is None:  # noqa: SIM108 - an expression would hide the request
@@ -95,10 +98,10 @@ class AttributeChanges:
         if unless_capable and has_capability(caller, CAP_FSETID):
             return
         if content is not None and without_privileges(caller, status) != status.mode:
-            # The other bits of a cached mode would undo another client's chmod.
+            # The whole mode is sent below. If it came from the cache, that could undo another client's chmod.
             status = self._statuses.fetch_current(node)
         mode = without_privileges(caller, status)
         if mode != status.mode:
-            with self._calls.unrecorded():
+            with self._calls.unrecorded():  # after a crash, the next daemon derives this call from the mode again
                 self.set_attributes(node, NewAttributes(mode=mode & PERMISSIONS))
             self._notify(k.invalidate_inode(node.id, with_pages=False))

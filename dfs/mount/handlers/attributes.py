@@ -6,9 +6,11 @@ are special:
 | Name | Meaning |
 | --- | --- |
 | `acl.ACCESS`, `acl.DEFAULT` | The POSIX ACLs. They arrive with each status, and are cached in the node. |
-| `PORTABLE_XATTR` | The metadata of an S3 object; see dfs.mount.handlers.cleared. |
+| `PORTABLE_XATTR` | The metadata of an S3 object. A removal at most hides it; see dfs.mount.handlers.cleared. |
 | `STORED` | Not a stored attribute. Reading it commits all changes of the mount. |
 | `UNSTORED`, `ABANDONED` | Not stored either. They name the files whose commit has failed or was abandoned. |
+
+dfs.mount.handlers defines the terms, such as *content* and *key*.
 """
 
 import errno
@@ -93,6 +95,7 @@ class AttributeRequests:
     # --- SETATTR --------------------------------------------------------------------------------------------
 
     def _set(self, header: k.Header, wanted: k.Body) -> tuple[bytes, ...]:
+        """Handle truncate, chmod, chown or utimensat. The bits of `wanted.valid` say which fields the request sets."""
         assert isinstance(wanted, k.SetAttributes), "the table of handlers"
         valid = wanted.valid
         node = self._nodes[header.node]
@@ -110,8 +113,8 @@ class AttributeRequests:
         elif valid & (_SET_ACCESS | _SET_ANY_MTIME | k.SET_ATIME):  # the atime is not stored, but it changes the ctime
             self._changes.set_attributes(node, self._new_attributes(header, node, wanted))
         if not valid:
-            # chown(-1, -1). The kernel sends the same request before a write, so it cannot be refused, and it must
-            # keep the bits that the write keeps.
+            # A request without fields is chown(-1, -1), which clears the set-id bits. The kernel sends the same request
+            # before a write, so it must not fail for a non-owner, nor clear the bits of a caller with CAP_FSETID.
             owner_uid, _ = self._grants.owners.shown(self._statuses.current(node))
             if is_owner_or_root(header, owner_uid):
                 self._changes.drop_privileges(header, node, unless_capable=True)
@@ -122,10 +125,13 @@ class AttributeRequests:
             return (self._statuses.attributes_reply(node),)
 
     def _set_access(self, header: k.Header, content: Content, wanted: k.SetAttributes) -> None:
-        """Change the mode or the owner of an open file."""
+        """Change the mode or the owner of an open file.
+
+        `content.failed_chown` has `SET_UID` or `SET_GID` while the last change of that ID has failed. The file then
+        gets no set-id bits: GNU tar goes on to chmod after a failed chown, and would leave a program that runs as root.
+        """
         node = content.node
         owner_bits = wanted.valid & _SET_OWNER
-        # GNU tar goes on after a failed chown, and would leave a program that runs as root.
         if content.failed_chown and not owner_bits and wanted.mode & SET_IDS:
             raise os_error(errno.EPERM)
         try:
@@ -136,8 +142,8 @@ class AttributeRequests:
                 ordered_attributes.clear_set_ids_at_commit(content)
             raise
         content.failed_chown &= ~owner_bits
-        if not wanted.valid & k.SET_MODE:
-            self._changes.drop_privileges(header, node)  # see `_status_before_chown`
+        if not wanted.valid & k.SET_MODE:  # the result of a chown may show set-id bits that it has missed
+            self._changes.drop_privileges(header, node)
 
     def _new_attributes(self, header: k.Header, node: Node, wanted: k.SetAttributes) -> NewAttributes:
         """Return the mode, owner and mtime that a request sets. A chown without a mode clears the set-id bits."""
@@ -167,8 +173,8 @@ class AttributeRequests:
     def _status_before_chown(self, node: Node) -> FileStatus:
         """Return the status whose set-id bits a chown clears.
 
-        A new file without such bits needs no request. If another client has just set them, the result of the chown
-        shows them, and `_set_access` clears them then.
+        It is fetched, except for a file that this mount has just created without such bits. If another client has set
+        them since, the result of the chown shows them, and `_set_access` clears them then.
         """
         content = self._contents.get(node)
         if content is not None and content.is_new:
@@ -184,7 +190,7 @@ class AttributeRequests:
         if name == STORED:
             try:
                 self._files.commit_all()
-            except PermissionError:  # EACCES would mean that the kernel has not let the caller ask
+            except PermissionError:  # with EACCES, the caller could not tell a denied commit from a denied getxattr
                 raise os_error(errno.EKEYREJECTED) from None
             return _sized(b"yes", size)
         if name == UNSTORED and may_control_mount(header):
@@ -263,10 +269,11 @@ class AttributeRequests:
         return ()
 
     def _hides_metadata(self, caller: k.Header) -> bool:
+        """Return whether the mount has `no_s3_metadata`, or the caller has recently tried to remove the attribute."""
         return not self._shows_s3_metadata or self._cleared.is_hidden(caller)
 
     def _remove_object_metadata(self, caller: k.Header, node: Node) -> None:
-        """Remove the S3 metadata. If that is not permitted, only hide it from a caller that has listed it."""
+        """Remove `PORTABLE_XATTR`. For real S3 metadata that gives EPERM, unless it can be hidden from the caller."""
         if not self._shows_s3_metadata:
             raise os_error(errno.ENODATA)
         try:

@@ -1,8 +1,11 @@
 """Runs the commits that no request waits for: those of old dirty data, and the retries for closed files.
 
-A file whose commit has failed at its last close stays in the table of open files (dfs.mount.handlers.open_files). Its
-commit is retried until it succeeds, or until the file is deleted. The same threads retry the unsent copies
-(dfs.mount.commit.copies), and close idle appenders.
+The `Content` of an open file holds its uncommitted (*dirty*) data, and stays in the table of open files while it has
+*users*, such as handles (dfs.mount.handlers.open_files). If the commit at the last close fails, this module becomes a
+user, and retries until the commit succeeds or the file is deleted.
+
+The server calls `start_due` periodically. It also retries the saving of data that can no longer be applied to its file
+(dfs.mount.commit.copies), and closes the idle writers of appends (dfs.mount.commit.appenders).
 """
 
 from collections.abc import Callable, Iterable, Sized
@@ -35,10 +38,12 @@ class BackgroundCommits:
         self._grants = grants
         self._release = release
         self._writers = writers
-        # The closed files that are still dirty. Each counts as one user of its content, and holds its node.
+        # The closed files that are still dirty, as added by `OpenFiles.release`. Each entry counts as one user of its
+        # content and one reference to its node, until `release_later`.
         self.retrying: set[Content] = set()
         self.is_stopped = False  # after the unmount; the queued tasks are then skipped
-        self._queued: set[object] = set()  # the subjects of the tasks that have not ended
+        # The *subjects* of the tasks that have not ended: a content, the copies or the appenders. Each has one at most.
+        self._queued: set[object] = set()
 
     def start_due(self, contents: Iterable[Content], now_s: float) -> None:
         """Start the tasks that are due, and release the closed files that are no longer dirty."""
@@ -73,7 +78,11 @@ class BackgroundCommits:
             content.commit_quietly()
 
     def awaits_data(self, content: Content) -> bool:
-        """Return whether an emptied file must not be committed before its new data, which the cluster may refuse."""
+        """Return whether a file that a writer has emptied must not be committed before its new data is written.
+
+        That is so if its quota or the cluster may be full. An editor's save would otherwise store the truncation, fail
+        to store the data, and leave an empty file.
+        """
         if not content.is_only_emptied:
             return False
         return self._services.refusals.may_lack_room(content.node) and bool(self._writers(content))
@@ -88,7 +97,7 @@ class BackgroundCommits:
 
     def drop_if_deleted(self, content: Content) -> bool:
         """Discard the data of a closed file that has lost its last name. Return whether it was discarded."""
-        if content not in self.retrying or content.user_count > 1:
+        if content not in self.retrying or content.user_count > 1:  # any further user has opened it again
             return False
         if not self._is_deleted(content):
             return False
@@ -102,14 +111,15 @@ class BackgroundCommits:
         """Ask the masters whether a user has deleted a file. Return False if they cannot tell."""
         try:
             return not self._statuses.fetch(content.node).link_count
-        except GONE:
+        except GONE:  # the masters do not find the file
             pass
         except errors.DfsError:
             return False
-        # A file is also missing if a restore has lost it, or the key has lost its rights. Its data must then be saved.
+        # That need not be a deletion. The masters may have been restored from a backup that lacks the file, or the
+        # mount's access key may have lost its rights. The data must not be discarded in those cases.
         try:
-            content.check_lost()
-            self._grants.refresh()
+            content.check_lost()  # sets `is_stale` after such a restore
+            self._grants.refresh()  # updates `is_denied`
         except errors.DfsError:
             return False
         return not (content.is_stale or self.is_denied(content))

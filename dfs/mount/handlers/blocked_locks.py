@@ -43,7 +43,11 @@ log = get_logger(__name__)
 
 @dataclass(slots=True, eq=False)
 class LockRequest:
-    """A request for a lock. `unique` is its FUSE request ID."""
+    """A request for a lock. `unique` is its FUSE request ID.
+
+    It has two stages. Until `is_taken`, it waits for the lock, and a signal cancels it at once. After that, only the
+    revalidation of its file is left, and a signal ends it only if that fails in an outage.
+    """
 
     unique: int
     node: Node
@@ -51,13 +55,13 @@ class LockRequest:
     blocker: int | None = None  # the owner of the conflicting lock, if it is on this mount
     is_taken: bool = False
     is_uncertain: bool = False  # an attempt with an unknown outcome may have taken the lock
-    is_signalled: bool = False
+    is_signalled: bool = False  # its process has received a signal
     pause_s: float = PAUSE_MIN_S  # after the next attempt
     due_s: float = 0.0  # the time of the next attempt
 
 
 class BlockedLocks:
-    """Thread-safe."""
+    """The blocked requests of a mount, and the thread that polls for them. Thread-safe."""
 
     def __init__(
         self,
@@ -85,7 +89,7 @@ class BlockedLocks:
         self._is_closed = False
 
     def close(self) -> None:
-        """Stop waiting for masters that are away."""
+        """From now on, let a blocked request fail if the masters do not answer."""
         self._is_closed = True
 
     def add(self, request: LockRequest) -> None:
@@ -109,7 +113,7 @@ class BlockedLocks:
                 self._signalled.append(unique)
                 return
             request.is_signalled = True
-            if request.is_taken:
+            if request.is_taken:  # the polling thread replies
                 return
             del self._waiting[unique]
             self._leaving.append(request)
@@ -146,7 +150,8 @@ class BlockedLocks:
     def _poll(self) -> None:
         """Poll for the blocked requests until none is left."""
         with ExitStack() as stack:
-            is_following = False  # whether the holder reports the turns of this mount's requests
+            # Once a request has to wait for its lock, `_on_turn` is subscribed until this thread ends.
+            is_following = False
             while (due := self._next_due()) is not None:
                 if not is_following and not all(request.is_taken for request in due):
                     stack.enter_context(self._holder.following(self._on_turn))
@@ -160,7 +165,10 @@ class BlockedLocks:
                 self._leave_queues()
 
     def _next_due(self) -> list[LockRequest] | None:
-        """Return the requests to retry now, or wait for one. Return None if the thread is no longer needed."""
+        """Return the requests to retry now, or None if the thread is no longer needed.
+
+        If there is nothing to do yet, sleep until there may be, and return an empty list.
+        """
         with self._changed:
             if not self._waiting and not self._leaving:
                 self._thread = None
@@ -181,6 +189,7 @@ class BlockedLocks:
             request = self._leaving[0]
             try:
                 self._holder.leave(request.lock)
+                # If the owner was granted other locks on the file, the unlock could release those too.
                 if request.is_uncertain and not self._holder.has(request.lock):
                     self._release(request.lock)
             except Exception:  # without this thread, the other requests would get no reply
@@ -196,6 +205,7 @@ class BlockedLocks:
         except (DfsError, OSError) as error:
             if not isinstance(error, DfsError) or not self.outlasts(error):
                 return error_number(error)
+            # This is an outage, so the request goes on waiting unless a signal or the unmount ends it.
             if error.may_have_happened:
                 request.is_uncertain = True
             if request.is_signalled:
@@ -208,12 +218,12 @@ class BlockedLocks:
     def _attempt(self, request: LockRequest) -> int | None:
         """Take the lock if it is free, and revalidate the file. Return the same as `_outcome`, or raise."""
         if not request.is_taken:
-            reply = self._holder.blocker(request.lock, waits=True)
+            reply = self._holder.blocker(request.lock, waits=True)  # only a query, whereas `_take` costs a Raft entry
             if reply.blocker is None:
                 reply = self._take(request.lock)
             request.blocker = self._local_blocker(reply)
             if reply.blocker is not None:
-                if not request.lock.is_flock and self._is_deadlock(request):
+                if not request.lock.is_flock and self._is_deadlock(request):  # flock(2) detects no deadlocks
                     return errno.EDEADLK
                 return None
             with self._changed:
@@ -225,7 +235,7 @@ class BlockedLocks:
         """Reply to a request unless it was cancelled. Release a lock that its process will not learn of."""
         with self._changed:
             is_wanted = self._waiting.pop(request.unique, None) is not None
-            if is_wanted and not request.is_taken:
+            if is_wanted and not request.is_taken:  # it has failed, and may still have its place in the queue
                 self._leaving.append(request)
         if request.is_taken and (outcome != _SUCCESS or not is_wanted):
             self._release(request.lock)

@@ -2,7 +2,8 @@
 
 The result of listxattr(2) includes `user.dfs.s3`, which holds that metadata. Some programs remove all listed
 attributes, or those that their backup lacks. Such a program must succeed and find the attribute gone, but the metadata
-must stay. The removal therefore only hides the attribute from that program, for `HIDDEN_S`.
+must stay. The removal therefore only hides the attribute from that program, for `HIDDEN_S`. A program that removes it
+by name, without having listed it, gets EPERM instead (dfs.mount.handlers.attributes).
 """
 
 import threading
@@ -18,7 +19,7 @@ HIDDEN_S: Final = 60.0  # limited, so that a later backup by the same process gr
 
 
 class ClearedMetadata:
-    """Thread-safe. A program is a process group."""
+    """Which program must not see the attribute of which file. A program is a process group. Thread-safe."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()

@@ -3,6 +3,10 @@
 The kernel sends FLUSH at each close(2), which waits for the reply and returns its error. FLUSH therefore commits the
 file. RELEASE follows asynchronously, when the last descriptor or mapping of the handle is gone. It removes the handle,
 and commits what is still dirty if the file has no other user.
+
+A commit sends the changes that are buffered in the file's `Content` to the cluster. With close=async, it may only put
+them in the write-back queue, so a successful close does not mean that the masters have them. FSYNC and FSYNCDIR also
+wait for that queue, with `MountClient.flush`.
 """
 
 import contextlib
@@ -57,7 +61,10 @@ class CloseRequests:
         """Commit a file when a descriptor is closed, unless it was only emptied and its data is still to come.
 
         `echo x > f` duplicates its descriptor and closes the original before it writes. A commit at that point would
-        publish an empty file. So the commit is deferred if the process still has the file open.
+        publish an empty file. So the commit is left to a later FLUSH or RELEASE if the process still has the file open.
+
+        With close=async, the commit may only enter the write-back queue, and this does not wait for it to be sent. If
+        the masters then reject it, a later request fails (dfs.mount.handlers.rejections).
         """
         handle, _ = body
         file = self._files.by_handle(handle)
@@ -66,21 +73,24 @@ class CloseRequests:
         content = file.content
         was_just_emptied = file.is_emptied
         file.is_emptied = False
-        is_only_emptied = was_just_emptied and not content.has_dirty_data and not content.is_stale
+        # This is the first close since O_TRUNC, and nothing was written. A stale content must report its error instead.
+        is_before_first_write = was_just_emptied and not content.has_dirty_data and not content.is_stale
 
-        if self._background_commits.awaits_data(content):  # then the close of an inherited descriptor is deferred too
+        if self._background_commits.awaits_data(content):
+            # The file is emptied, and there may be no room for its new data. The old content must then survive further
+            # closes too, such as that of a child which has inherited the descriptor from the opener.
             pids = {header.pid, file.opener_pid}
             file.is_flush_deferred = any(_has_open(pid, file.node) for pid in pids)
         else:
-            file.is_flush_deferred = is_only_emptied and _has_open(header.pid, file.node)
-        if file.is_flush_deferred:  # RELEASE commits
+            file.is_flush_deferred = is_before_first_write and _has_open(header.pid, file.node)
+        if file.is_flush_deferred:
             content.end_append(header.pid)
         else:
             file.commit(header)
 
         if self._files.may_change(file.node):
-            self._metadata.closed(content)
-        if content.user_count == 1:
+            self._metadata.closed(content)  # stores the S3 metadata that has waited for the data, if any
+        if content.user_count == 1:  # while the file was open, its commits did not change the ctime that it shows
             content.show_stored_ctime()
         return ()
 
@@ -92,7 +102,9 @@ class CloseRequests:
         content = file.content
         self._nodes.hold(file.node)  # a FORGET can overtake the commit, and a lookup must still find this node
         try:
-            if file.is_flush_deferred and content.user_count > 1:  # the descriptor that FLUSH saw was another handle's
+            # FLUSH has skipped its commit because of an open descriptor, but that belonged to another handle. `release`
+            # would commit only for the last user.
+            if file.is_flush_deferred and content.user_count > 1:
                 content.commit_quietly()
             self._files.release(content)
             if file.is_writable:
@@ -110,15 +122,17 @@ class CloseRequests:
         return ()
 
     def sync(self, file: OpenFile, caller: k.Header) -> None:
-        """Make a file durable, and with it all earlier deferred changes."""
+        """Make a file durable, and with it everything that is already in the write-back queue."""
         file.commit(caller)
         file.draft.record_sync()
         self._client.flush()
-        if not file.has_written:  # a writer would take the error of abandoned data for that of its own
+        # If the mount has given up the changes of an earlier, closed handle, report that now, as to `sync FILE`. A
+        # handle that has written does not get that error, which it would take for the loss of its own data.
+        if not file.has_written:
             self._files.abandoned.report([file.node.inode], caller.unique & ~k.RESENT)
 
     def _fsync_directory(self, header: k.Header, _body: k.Body) -> tuple[bytes, ...]:
-        """With close=async, make all changes durable. Otherwise those of the namespace already are."""
+        """With close=async, make all changes of the mount durable. Otherwise changes of names are durable already."""
         if not self._is_async:
             self._client.flush()
             return ()
@@ -130,7 +144,10 @@ class CloseRequests:
         return ()
 
     def _commit_for_directory(self, content: Content, directory_id: int) -> None:
-        """Commit a file for the fsync of a directory. A refusal outside that directory does not concern the caller."""
+        """Commit a file, which may be anywhere in the mount, for the fsync of a directory.
+
+        Raise any error, except that a full quota or missing rights count only for a file below that directory.
+        """
         try:
             if not self._background_commits.drop_if_deleted(content):
                 content.commit()

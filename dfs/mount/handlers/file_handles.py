@@ -1,7 +1,8 @@
 """Resolves file handles, as used by open_by_handle_at(2) and NFS servers.
 
-A handle contains a node ID. If the kernel no longer has that inode, it looks up "." in it, and then ".." until it
-reaches a directory that it knows. `Conflict` becomes ESTALE.
+A handle contains a FUSE node ID. If the kernel no longer has that inode, it looks up "." in it, and then ".." until it
+reaches a directory that it knows. The daemon may have forgotten the node too, but outside snapshots its ID encodes the
+inode number (`durable_inode`), by which the masters find the file. `Conflict` becomes ESTALE.
 """
 
 from typing import Final
@@ -18,7 +19,8 @@ DOT_NAMES: Final = (".", "..")
 def resolve(client: MountClient, nodes: Nodes, node_id: int, name: str) -> FileStatus:
     """Return the status of "." or ".." in a node, which the kernel may have forgotten, or had from another mount.
 
-    Raise `Conflict` unless both have a name in the mounted directory. The masters enforce the limits of an access key.
+    Raise `Conflict` unless the node and the result are still in the mounted tree, because an inode number can name any
+    file of the cluster. The ".." of the root is the root. The masters enforce the limits of an access key.
     """
     root = nodes.root
     inode = _inode_of(nodes, node_id)
@@ -31,7 +33,7 @@ def resolve(client: MountClient, nodes: Nodes, node_id: int, name: str) -> FileS
             status = client.lookup(paths.parent(status.path))
         if _is_inside(status, root_path) and _is_still_at(client, root.inode, root_path):
             return status
-    except GONE:
+    except GONE:  # the file or the mounted directory no longer exists
         pass
     raise errors.Conflict(f"inode {inode} is not in the mounted directory")
 

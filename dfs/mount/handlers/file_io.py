@@ -3,6 +3,10 @@
 A handler finds the file's `Content` by its handle, checks what the access key permits, and passes the operation on.
 Written data stays in the content until it is committed, for example at a close (dfs.mount.handlers.closing). The
 handlers also tell `node.kernel_size` how each reply changes the size that the kernel has cached.
+
+A large write(2) with O_APPEND arrives as several requests, which a commit should not separate. `content.end_append`
+records that a thread has gone on to another request, so its append is complete. A *draft* secret marks the changes
+through one handle as one version of the file (dfs.mount.remote.drafts). dfs.mount.handlers defines the other terms.
 """
 
 import contextlib
@@ -96,11 +100,11 @@ class FileIo:
     def _get_attributes(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         """Reply to GETATTR.
 
-        On a read-only handle a read follows, so appended data is committed first: the kernel blocks appends while it
-        reads the last page.
+        On a read-only handle, it precedes a read, which can return appended data only after its commit. That commit is
+        made now and not in READ, because the kernel blocks appends while it reads the last page.
         """
         flags, handle = body
-        self._nodes.barriers.wait(header)
+        self._nodes.barriers.wait(header)  # for a directory whose dentries are being invalidated
         file = self._files.find(handle) if flags & k.GET_HANDLE else None
         if file is not None and not file.is_writable and not file.is_direct:
             file.content.end_append(header.pid)
@@ -116,7 +120,7 @@ class FileIo:
             self._files.use_prefetched(content, may_wait=True)
         if file.is_direct:
             return (content.read(offset, size, is_direct=True),)
-        file.node.paged_s = time.monotonic()
+        file.node.paged_s = time.monotonic()  # for `note_direct_write`
         data = content.read(offset, size)
         attempts = 1
         # The kernel pads a short read with zeros, which a program would see if the size has grown meanwhile.
@@ -160,15 +164,16 @@ class FileIo:
         is_resent = request != header.unique
         is_mapped = bool(write_flags & k.WRITE_FROM_CACHE)  # the kernel is writing back a page of a mapping
 
-        if not is_mapped:  # the descriptor may have been passed to another session
+        # The writer's session (see setsid(2)) decides on which locks the commit depends. It need not be the opener's.
+        if not is_mapped:
             session = session_of(header.pid)
             content.add_writer(session)
             content.last_writer = (handle, session)
         if write_flags & k.WRITE_KILL_SUIDGID:
             self._changes.drop_privileges(header, file.node)
-            if not content.is_current:  # another client may have set some
+            if not content.is_current:  # the cached mode may lack set-id bits that another client has set
                 ordered_attributes.clear_set_ids_at_commit(content)
-        if file.is_direct and not is_mapped:  # the kernel does this for buffered writes only
+        if file.is_direct and not is_mapped:  # the kernel removes file capabilities only for buffered writes
             ordered_attributes.drop_capability(content, self._statuses.xattrs)
 
         is_append = file.is_appending and flags & os.O_APPEND and not is_mapped
@@ -199,7 +204,9 @@ class FileIo:
         file = self._files.by_handle(handle)
         content = file.content
         content.require_usable()
-        if size == 0 and not file.is_nonblocking:  # truncate(1) opens with O_NONBLOCK, and no data follows
+        # A program usually empties a file to rewrite it, so fail now if the new data would be refused. The exception is
+        # truncate(1), which writes nothing, and is recognized by its O_NONBLOCK.
+        if size == 0 and not file.is_nonblocking:
             writing.admit_rewrite(content)
         content.add_writer(session_of(caller.pid))
         layout = self._files.layout(content.node) if size == 0 else None
@@ -219,9 +226,11 @@ class FileIo:
             content.add_writer(session_of(caller.pid))
             if clears_set_ids:
                 self._changes.drop_privileges(caller, node)
+            # *Late* changes are those of a closed file whose commit has failed. If another client has committed since,
+            # `_resize` would try to commit them first. With a layout, a truncation to size 0 drops them instead.
             is_behind = content.is_late and revision_of(status) > revision_of(content.status)
             layout = None
-            if is_behind and size == 0:  # with a layout, the truncation drops the changes whose commit has failed
+            if is_behind and size == 0:
                 layout = self._files.layout(node)
             self._resize(caller, content, size, status=status, layout=layout, is_immediate=True)
         finally:
@@ -238,11 +247,16 @@ class FileIo:
         draft: bytes = b"",
         is_immediate: bool = False,
     ) -> None:
-        """Truncate or extend a content. `status` was just fetched. `layout` has the extents of a file to be emptied."""
+        """Truncate or extend a content. `status` was just fetched.
+
+        `layout` has the current extents of a file that is being emptied. It lets the truncation wait for the commit of
+        the data that follows, unless `is_immediate`.
+        """
         if layout is None:
             resizing.merge_before_resize(content, size, status)
         self._files.require_permitted(content, size)
-        if size != content.size or self._files.may_change(content.node):  # the masters would deny the new mtime alone
+        # With the same size only the mtime changes. That is skipped if the key may only append: it would be denied.
+        if size != content.size or self._files.may_change(content.node):
             is_resent = bool(caller.unique & k.RESENT)
             resizing.truncate(content, size, layout, draft=draft, is_immediate=is_immediate, is_resent=is_resent)
         elif is_immediate:
@@ -255,7 +269,7 @@ class FileIo:
             raise os_error(errno.EOPNOTSUPP)
         file = self._refreshed(handle)
         content = file.content
-        content.settle()
+        content.settle()  # resolves the changes of an earlier failed commit, which can change the size
         self._changes.drop_privileges(header, file.node, unless_capable=True)
         is_zeroing = mode & (PUNCH_HOLE | ZERO_RANGE) and offset < content.size
         if is_zeroing:
@@ -265,9 +279,8 @@ class FileIo:
             resizing.truncate(content, end, draft=file.draft.for_write(time.monotonic()))
             file.node.kernel_size.written(offset, end, header.pid)
         elif not is_zeroing and not mode & PUNCH_HOLE and self._files.may_change(file.node):
-            ordered_attributes.set_attributes(
-                content, with_mtime(NOTHING_NEW, time.time_ns())
-            )  # only the mtime changes
+            # A reservation that leaves the size as it is changes only the mtime.
+            ordered_attributes.set_attributes(content, with_mtime(NOTHING_NEW, time.time_ns()))
         return ()
 
     def _punch_hole(self, file: OpenFile, offset: int, length: int) -> None:
@@ -290,7 +303,7 @@ class FileIo:
         For any other range, and after most failures, EOPNOTSUPP makes the kernel copy the bytes.
         """
         source_handle, source_offset, _target_node, target_handle, target_offset, length, _flags = body
-        # Each step gets the handles again, because a commit can cancel a rewrite, and so end a handle.
+        # Each step calls `by_handle` again, which raises if a full quota has meanwhile ended the use of that handle.
         self._check_room(self._files.by_handle(source_handle).content, self._files.by_handle(target_handle).content)
         self._files.by_handle(source_handle).commit(header)
         self._files.by_handle(target_handle).commit(header)
@@ -300,7 +313,8 @@ class FileIo:
         target.has_written = True
         size = source.content.size
         source_revision = revision_of(source.content.status)
-        if not self._handover.calls.pending:  # otherwise the previous daemon may have changed the target
+        # With pending calls, the previous daemon has checked this. Its copy may have grown the target since.
+        if not self._handover.calls.pending:
             is_whole_file = source_offset == 0 and 0 < size <= min(length, k.COPY_SIZE_MAX)
             if not is_whole_file or target_offset != target.content.size or source.node is target.node:
                 raise os_error(errno.EOPNOTSUPP)
@@ -309,22 +323,23 @@ class FileIo:
         status = self._concat(source, target, asked_s)
         has_expected_size = status.size == target_offset + size
         if not has_expected_size and revision_of(self._statuses.fetch(source.node)) == source_revision:
-            # Concat is unconditional, and another client has moved the end of the target. Undo the copy.
+            # The source is unchanged, so another client has resized the target, and the data was appended at the wrong
+            # offset. Cut it off again, unless the target has changed once more.
             with contextlib.suppress(errors.Conflict):
                 self._files.committer.truncate_revision(target.node.path, status, max(0, status.size - size))
             raise os_error(errno.EOPNOTSUPP)
         self._record_change(target.content, status, asked_s)
-        if status.size <= target_offset:
+        if status.size <= target_offset:  # a reply of 0 bytes would mean the end of the source
             raise os_error(errno.EOPNOTSUPP)
         copied = min(status.size - target_offset, size)
         target.node.kernel_size.written(target_offset, target_offset + copied, header.pid)
         return (k.written(copied),)
 
     def _check_room(self, source: Content, target: Content) -> None:
-        """Raise EOPNOTSUPP if a copy replaces the content of its target, and a quota would refuse it.
+        """Raise EOPNOTSUPP if the target was just emptied, as by `cp`, and a quota would refuse the copy.
 
-        The copy would first commit the empty target on its own. The kernel's writes are committed together with that
-        truncation instead.
+        `_copy` would commit the truncation and then fail, which loses the old content. The kernel falls back to writes,
+        which are committed together with the truncation, so a refusal leaves the target as it was.
         """
         growth = source.size - target.status.size
         if target.is_only_emptied and growth > 0 and not self._handover.calls.pending:

@@ -43,7 +43,7 @@ class _Handle:
 
 
 class LockOwners:
-    """Thread-safe. The registrations survive a restart of the daemon."""
+    """The table of handles and their lock owners. Thread-safe. It is saved in the handover state for a restart."""
 
     def __init__(self, handover: HandoverState) -> None:
         self._handover = handover
@@ -101,8 +101,8 @@ class LockOwners:
     def begin_release(self, handle: int, unrecorded: list[Owner]) -> list[Owner]:
         """Return the owners to unlock at the RELEASE of a handle; `end_release` must follow.
 
-        The candidates are the registered owners and `unrecorded`. One that another open handle uses is left out: its
-        ID now belongs to a new open file.
+        The candidates are the registered owners, and those in `unrecorded`, which the caller knows from elsewhere. One
+        that another open handle uses is left out: the kernel has reused its ID for a new open file.
         """
         with self._changed:
             for owner in unrecorded:
@@ -123,7 +123,11 @@ class LockOwners:
                 self._changed.notify_all()
 
     def await_release(self, owner: Owner) -> bool:
-        """If the file of an owner may just have been closed, wait for its RELEASE. Return whether the owner is gone."""
+        """If the file of an owner may just have been closed, wait for its RELEASE. Return whether the owner is gone.
+
+        Otherwise a program that closes a locked file and locks it again could be refused because of its own old lock. A
+        FLUSH need not be the last close, so the wait for a RELEASE that has not begun is limited.
+        """
         asked_s = time.monotonic()
         with self._changed:
             while states := self._handles_of(owner):

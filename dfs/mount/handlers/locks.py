@@ -6,6 +6,9 @@ revalidates the file after it acquires one. If that commit fails, the unlock is 
 
 A request thread makes only the first attempt to take a lock. If the request must wait, or the kernel's caches of the
 file must be invalidated, dfs.mount.handlers.blocked_locks takes it over.
+
+The *holder* (dfs.mount.remote.delegations) has all locks of this mount. It asks the masters for each, or grants them
+itself if the masters have *delegated* a file's locks to it. An *owner* is a process or an open file on this mount.
 """
 
 import errno
@@ -71,7 +74,7 @@ class LockRequests:
         - `locking` is called with the handle and the node before each lock.
         - `read_start` returns the first committed bytes of a file.
         - `catch_up` makes the names that other clients have changed visible.
-        - `flush` writes back the deferred changes.
+        - `flush` waits until the masters have the changes that close=async has queued.
         - `contents` holds the open files.
         - `inherited` lists the locks of an earlier daemon, if there was one.
         - `sizes` is None if there is no kernel.
@@ -115,7 +118,7 @@ class LockRequests:
         self._blocked.interrupt(unique)
 
     def close(self) -> None:
-        """Stop sending deferred unlocks, and stop waiting for masters that are away."""
+        """Stop sending deferred unlocks, and let blocked requests fail if the masters do not answer."""
         self._blocked.close()
         self._deferred.close()
 
@@ -154,8 +157,12 @@ class LockRequests:
         return None
 
     def _commit_before_lock(self, node: Node, lock: FileLock) -> None:
-        """Commit a file before a request that may downgrade a lock, or that a deferred unlock would undo."""
-        self._deferred.release(lock.inode)
+        """Commit a dirty file before a lock request, in two cases.
+
+        If the owner has a lock already, the request may downgrade it to a shared one, which admits readers. If an
+        unlock is still waiting for the commit, it must be sent first, or it would later release the new lock.
+        """
+        self._deferred.release(lock.inode)  # sends only the unlocks that no longer have to wait
         content = self._contents.get(node)
         if content is None:
             return
@@ -173,7 +180,7 @@ class LockRequests:
             if may_block:
                 with self._waits.suspended():  # the polling thread waits instead, so that any signal ends the wait
                     reply = self._take(lock, waits=True)
-            elif is_connection_lock(lock) and not node.is_in_snapshot:
+            elif is_connection_lock(lock) and not node.is_in_snapshot:  # SQLite's SHARED lock has a rule of its own
                 reply = self._connections.take(node, lock)
             else:
                 reply = self._after_releases(self._take, lock)
@@ -222,17 +229,18 @@ class LockRequests:
     def _revalidate(self, node: Node, lock: FileLock, *, invalidates: bool = False) -> bool:
         """Revalidate a file that was just locked, if necessary. Return whether the kernel's caches are current.
 
-        `invalidates`: also update those caches, which only the polling thread may do.
+        Outdated caches are updated only with `invalidates`. That waits for running requests, so only the polling thread
+        may pass it. A request thread gets False instead, and hands its request over.
         """
         content = self._contents.get(node)
         if content is None:
             return True
         mark_done = self._holder.revalidation(lock)
-        if mark_done is None:  # none is needed
+        if mark_done is None:  # the file's locks have stayed delegated to this mount since its last revalidation
             if content.is_dirty:  # the lock may have been downgraded
                 content.commit()
             return True
-        if self._holder.may_follow_others(lock):
+        if self._holder.may_follow_others(lock):  # another client may have held the lock, and changed names under it
             self._catch_up()
         with suppress(*GONE):  # a stale handle can still be locked
             if content.is_dirty:
@@ -295,7 +303,10 @@ class LockRequests:
         return answer
 
     def _orphans(self, node: Node) -> set[Owner]:
-        """Return the owners that the previous daemon left on a file, if its last handle is being released."""
+        """Return the owners that the previous daemon left on a file, if its last handle is being released.
+
+        A daemon of an older release did not record which handle holds an OFD lock, so nothing else would release it.
+        """
         content = self._contents.get(node)
         if content is None or content.user_count > 1:
             return set()
@@ -340,7 +351,9 @@ class LockRequests:
                 content.commit_quietly()
 
     def _try_write_back(self) -> None:
-        with suppress(DfsError):  # deferred changes depend on no lock, and the next holder recalls them
+        """With close=async, try to send the queued changes before an unlock."""
+        # A failure does no harm: they depend on no lock, and the masters recall them when the next holder needs them.
+        with suppress(DfsError):
             self._write_back()
 
     def _release_lock(self, lock: FileLock) -> None:
@@ -355,7 +368,7 @@ def _inode_of(node: Node) -> int:
 
 
 def _may_be_locked(node: Node) -> bool:
-    """Return whether a close may have to release locks. Nodes in snapshots can share their locks."""
+    """Return whether a close may have to release locks. In a snapshot, they may have been taken via another node."""
     return node.may_be_locked or node.is_in_snapshot
 
 

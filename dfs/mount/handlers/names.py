@@ -3,8 +3,11 @@
 A lookup is answered from the cached listing of its directory if possible. Two lookups in quick succession fetch the
 whole directory, because more usually follow.
 
-The change feed is asynchronous, so no cache may answer that a name does not exist, except with `nocto`. The masters
-answer each such lookup, and dfs.mount.handlers.stale_retries checks that it was made in the right directory.
+The change feed reports the changes of other clients with a delay. So no cache may answer that a name does not exist,
+unless the mount has the option `nocto` (`caches_absence`). The masters answer each such lookup, and
+dfs.mount.handlers.stale_retries checks that the kernel has not made it in a directory that was just replaced.
+
+dfs.mount.handlers defines the terms, such as *dentry* and `asked_s`.
 """
 
 import errno
@@ -71,14 +74,15 @@ class Names:
         self._barriers.record_lookup(header)
         while True:
             known = parent.children.get(name)
+            # After an open was refused with ESTALE for an outdated size or name, the kernel's retry bypasses the cache.
             is_refreshing = known is not None and known.kernel_size.is_refreshing(time.monotonic())
             is_fresh = is_refreshing or self.retries.is_retry(header)
             status, asked_s = self.find(parent, name, is_fresh=is_fresh, resolver=header)
             if parent.children.get(name) is known:
-                break  # otherwise a local change has overtaken the reply
+                break  # otherwise this mount has changed the entry meanwhile, and the status may predate that
         if status is not None:
             return (self._statuses.entry_reply(parent, name, status, asked_s),)
-        self.retries.end(header)
+        self.retries.end(header)  # if this is the retry of an open, no OPEN follows that would end it
         self._nodes.drop_entry(parent, name, asked_s)
         is_cached = self.caches_absence and self._nodes.add_absent(parent, name, asked_s)
         valid_s = TRACKED_VALID_S if is_cached else 0.0
@@ -103,6 +107,7 @@ class Names:
         """
         check_length(name)
         self._grants.require_listed(parent, name)
+        # Listings omit `.snapshot`, and the change feed omits the trash.
         needs_request = is_fresh or name == paths.SNAPSHOTS or parent.is_in_trash
         listing = None if needs_request else self._listing(parent, name)
         if listing is not None and listing.covers(name):
@@ -118,13 +123,15 @@ class Names:
         except errors.AccessDenied as error:
             if errors.OUTSIDE not in error.details:
                 raise
-            return None, asked_s  # in an ancestor of the key's grants, where programs search for `.git` and the like
+            # The name is outside the directories that the access key may use. It appears absent, because programs
+            # search the directories above their own for `.git` and the like.
+            return None, asked_s
         except (errors.Conflict, *ABSENT) as error:
             parent_path = _directory_in(error)
             if parent.id == k.ROOT and parent_path is None and not self._statuses.has_root():
                 raise self._statuses.root_deleted() from None
             if resolver is not None and not self.caches_absence:
-                parent.lookup_s = 0.0  # a listing would not have saved this request
+                parent.lookup_s = 0.0  # a listing cannot answer for an absent name, so `_listing` must not count this
                 self.retries.check_path(resolver, parent, asked_s, parent_path, name=name)
             if isinstance(error, errors.Conflict):
                 raise
@@ -147,11 +154,11 @@ class Names:
         if directory.is_large and directory.lookup_run < LOOKUPS_IN_ORDER:
             return None  # single lookups are cheaper
 
-        after = _predecessor(name) if directory.is_large else ""
+        after = _predecessor(name) if directory.is_large else ""  # of several pages, fetch one that starts at the name
         changes_before = directory.changes
         try:
             reply = self._client.list_page(directory.path, after, is_patient=False)
-        except (errors.Overloaded, *ABSENT):  # a delegated or deleted directory
+        except (errors.Overloaded, *ABSENT):  # it would have to wait for another mount's unsent changes, or is deleted
             return None
         directory.is_large = reply.has_more or (directory.is_large and after != "")
         last = reply.entries[-1].path if reply.has_more else ""

@@ -1,7 +1,8 @@
 """Handlers that change the namespace: MKDIR, SYMLINK, LINK, UNLINK, RMDIR and RENAME.
 
 Each sends its change through the client, and then updates the cached names. A link or a rename first commits the file's
-dirty data, because the new name publishes the content. Files are created in dfs.mount.handlers.opening.
+buffered writes, because other clients expect the complete file under its new name. Files are created in
+dfs.mount.handlers.opening.
 """
 
 import errno
@@ -50,7 +51,7 @@ class NamespaceRequests:
         is_spent: Callable[[Node, str], bool],
     ) -> None:
         """`contents` holds the open files. `expire` invalidates a dentry after the current request. `is_spent` says
-        whether an entry that is being deleted would do harm if it were undeleted."""
+        whether an entry that is being deleted would do harm if it were undeleted, like a finished SQLite journal."""
         self._client = client
         self._nodes = nodes
         self._statuses = statuses
@@ -83,7 +84,7 @@ class NamespaceRequests:
         """Return the owner, mode and ACLs of a new entry. A default ACL of the directory overrides the umask."""
         inheritance = Inheritance(parent.inherited_gid, parent.acls.get(acl.DEFAULT))
         mode, group, xattrs = inheritance.apply(mode, header.gid, umask)
-        kept_gid = None
+        kept_gid = None  # with an access key, the directory's stored group if the caller's group is mapped to it
         if parent.inherited_gid is None:
             kept_gid = self._grants.owners.kept_group(header.gid, lambda: self._statuses.current(parent).gid)
         return NewAttributes(mode=mode, gid=kept_gid, creator=(header.uid, group), xattrs=xattrs)
@@ -115,7 +116,7 @@ class NamespaceRequests:
         self.check_new_name(header, parent, name)
         if node.is_in_snapshot:
             raise os_error(errno.EROFS if parent.is_in_snapshot else errno.EXDEV)
-        self._commit(node)  # the new name publishes the content, above all that of an O_TMPFILE
+        self._commit(node)  # for example, an O_TMPFILE must not get its first name before its data
         asked_s = time.monotonic()
         status = self._client.add_link(node.path, parent.entry_path(name))
         self._nodes.entry_added(parent, name, status)
@@ -138,7 +139,11 @@ class NamespaceRequests:
     # --- removing -------------------------------------------------------------------------------------------
 
     def _unlink(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
-        """Remove a name. A scratch file skips the trash, provided that the name still refers to its inode."""
+        """Remove a name.
+
+        A *scratch* file, such as a temporary one that this mount has just created, skips the trash. Its inode is sent
+        along, so that the masters refuse this if the name now refers to another file.
+        """
         (name,) = body
         parent = self._nodes[header.node]
         path = parent.entry_path(name)
@@ -176,7 +181,8 @@ class NamespaceRequests:
         source = parent.entry_path(name)
         target = new_parent.entry_path(new_name)
         node = parent.children.get(name)
-        quota_error = self._commit_for_rename(node, target)
+        quota_error = self._commit_for_rename(node, target)  # if set, the data is still uncommitted
+        # S3 metadata that was set on a temporary file may apply under the new name. `acls` has all system.* attributes.
         if node is not None and INACTIVE in node.acls:
             self._metadata.before_rename(node, self._contents.get(node), target)
 
@@ -189,15 +195,15 @@ class NamespaceRequests:
             else:
                 status = self._client.rename(source, target, overwrite=overwrite)
         except errors.AlreadyExists:
-            if quota_error is not None:
+            if quota_error is not None:  # this is why the target could not be replaced
                 raise quota_error from None
-            if overwrite:  # the kernel has checked that both are directories
+            if overwrite:  # the target is a directory with entries; the kernel has ruled out a mismatch of types
                 raise os_error(errno.ENOTEMPTY) from None
             raise
 
         moved = self._nodes.entry_moved(parent, name, new_parent, new_name, status)
-        if moved is None:
-            self._expire(new_parent, new_name)  # the kernel is about to move a stale dentry there
+        if moved is None:  # the kernel has cached another file under the old name, and will move that to the new one
+            self._expire(new_parent, new_name)
         else:
             self._record_change(moved, status, asked_s)
         if flags & RENAME_WHITEOUT:
@@ -208,9 +214,10 @@ class NamespaceRequests:
         return ()
 
     def _commit_for_rename(self, node: Node | None, target: str) -> errors.QuotaExceeded | None:
-        """Commit a file, because its new name publishes the content.
+        """Commit a file before its rename, and return None.
 
-        If a quota refuses the data but `target` has room, return that error: the commit must follow the rename.
+        A program may move a file out of a directory whose quota is full. So if a quota refuses the data but `target`
+        has room, return that error instead of raising it: the commit must follow the rename.
         """
         try:
             self._commit(node)

@@ -3,8 +3,11 @@
 Each handle keeps the last page of entries that it has fetched from the masters, and serves requests from that page
 while it is current.
 
-The kernel may cache a listing only with `nocto`, because it answers from that cache even after `rewinddir`, without a
-request.
+The offset of an entry is a hash of its name, and means "continue after this name". Hashes start at `HASHED`. The
+offsets up to `DOTS` belong to "." and "..", and the last entry has `END`.
+
+The kernel may cache a listing only with the mount option `nocto` (`Names.caches_absence`), because it answers from that
+cache even after `rewinddir`, without a request.
 """
 
 import contextlib
@@ -116,6 +119,8 @@ class OpenDirectories:
         slot = self._handover.save_handle(handle, header.unique, HandleNote(node.id))
         self._directories[handle] = _OpenDirectory(node, slot)
 
+        # The kernel may cache the listing while the change feed would report a change (`is_tracked`). It may also keep
+        # what it has cached since `listed_s`, if that is recent and the feed has reported nothing since.
         freshness = self._nodes.freshness
         reply_flags = 0
         if not node.is_in_trash and self._names.caches_absence and freshness.is_tracked(now_s):
@@ -145,17 +150,20 @@ class OpenDirectories:
             return entries
 
     def _end(self, directory: _OpenDirectory) -> None:
-        """Prepare the empty reply, on which the kernel starts to use what it has cached. Discard that if it is unsafe.
+        """Make the kernel drop the entries that it has cached, unless they are safe to reuse.
 
-        The cache is shared by all handles, so after a change it may combine several states of the directory.
+        This precedes the empty reply that ends a listing, after which the kernel takes its cache to be complete. All
+        handles fill the same cache, so after a change it may combine several states of the directory.
         """
         node = directory.node
         page = directory.page
         if page is not None:
-            is_empty_root = node.id == k.ROOT and not page.entries  # the feed omits the deletion of its parent
+            # An empty root may be deleted together with its parent, which the change feed would not report.
+            is_empty_root = node.id == k.ROOT and not page.entries
             if not is_empty_root and self._is_current(node, page) and page.is_small_directory:
                 return
-        self._notify(k.invalidate_inode(node.id, with_pages=True))  # no request holds the pages of a directory
+        # Unlike for a file, this cannot block the request thread: no request holds the pages of a directory.
+        self._notify(k.invalidate_inode(node.id, with_pages=True))
 
     def _entries(
         self, handle: int, directory: _OpenDirectory, offset: int, size: int, *, is_plus: bool
@@ -164,6 +172,7 @@ class OpenDirectories:
         node = directory.node
         after = "" if offset <= DOTS else self._name_at(handle, directory, offset)
         page = directory.page
+        # Offset 0 is a new listing or a `rewinddir`, which must show the current state.
         if not offset or page is None or not page.continues(after) or not self._is_current(node, page):
             page = self._fetch(node, after)
             directory.page = page
@@ -174,7 +183,8 @@ class OpenDirectories:
         offsets: list[int] = []
         names: list[bytes] = []
         if offset >= HASHED:
-            # The kernel repeats the offset of this request if it gets no reply, or has no room for the first entry.
+            # Keep this request's own offset on record. The kernel sends it again if it gets no reply, or has no room
+            # for the first entry.
             offsets.append(offset)
             names.append(paths.encode_name(after))
 
@@ -187,8 +197,9 @@ class OpenDirectories:
             if room < k.entry_size(name, is_plus=is_plus):
                 break
             attributes = no_attributes
+            # Send no attributes that may be outdated. A file that takes appends grows without a report in the feed.
             if has_attributes and not is_growing(status) and is_listed_current(page.asked_s, status.inode):
-                with contextlib.suppress(errors.Conflict):  # it has just been released
+                with contextlib.suppress(errors.Conflict):  # the file has just been deleted
                     attributes = self._statuses.entry_reply(node, status.path, status, page.asked_s)
             entry_offset = END if status is last else offset_of(name)
             entry = k.directory_entry(name, node.shown_inode(status.inode), entry_offset, status.mode, attributes)

@@ -32,10 +32,11 @@ class OpenFile:
     def __init__(self, content: Content, flags: int, slot: int, draft: Draft, revision: Revision = NO_REVISION) -> None:
         self.node = content.node
         self.content = content  # shared by all handles of the file
-        self.draft = draft  # makes the changes through this handle one version of the file
-        self.slot = slot  # of its record in the handover state
+        self.draft = draft  # tells the masters to keep the commits through this handle as one version of the file
+        self.slot = slot  # of its record in the handover state, from which a restarted daemon restores it
         self.opener_pid = 0  # 0 if an earlier daemon opened the file
-        self.refusal = ""  # why a quota has cancelled its rewrite; all its calls then fail
+        # If a full quota has cancelled the rewrite of the file, the message with which this handle's requests fail.
+        self.refusal = ""
         # If the reply to OPEN makes the kernel drop its pages, this is the revision that the page cache has afterwards.
         # The first request with this handle proves that the kernel has done so, and resets it to `NO_REVISION`.
         self.revision = revision
@@ -43,14 +44,16 @@ class OpenFile:
         self.is_appending = bool(flags & os.O_APPEND)
         self.is_direct = bool(flags & os.O_DIRECT)  # it bypasses the page cache
         self.is_nonblocking = bool(flags & os.O_NONBLOCK)
-        self.is_emptied = bool(flags & os.O_TRUNC)  # until the first FLUSH
+        self.is_emptied = bool(flags & os.O_TRUNC)  # the first FLUSH resets it
         self.has_written = False
         self.is_flush_deferred = False  # the last FLUSH left a truncation uncommitted
-        self.losses_reported = len(content.losses)  # how many of them predate this handle, or were reported to it
+        # `content.losses` only grows. It has an error for each time that changes were discarded, or that the outcome of
+        # an append stayed unknown. This counts those that predate the handle, or were reported to it.
+        self.losses_reported = len(content.losses)
 
     def commit(self, caller: k.Header) -> None:
-        """Commit all earlier writes. Raise the error of an append with an unknown outcome once per handle."""
-        self.content.end_append(caller.pid)
+        """Commit all earlier writes. Even if that succeeds, raise the latest loss that is new to this handle."""
+        self.content.end_append(caller.pid)  # the caller's own append is complete, so the commit need not wait for it
         reported_before = self.losses_reported
         try:
             self.content.commit()

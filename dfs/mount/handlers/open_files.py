@@ -5,8 +5,11 @@ counts its *users*: the handles, and operations such as a truncation by path. `a
 removes one. The last user commits the content. If that fails, the content stays in the table, and
 dfs.mount.handlers.background_commits retries.
 
+A content becomes *stale* if the revision under its changes no longer exists, as after a restore of the masters from a
+backup. Its handles then fail, and it leaves the table, so that the next open gets a new one.
+
 Each handle has a record in the handover state, from which the next daemon rebuilds the table. The requests themselves
-are handled by the modules `opening`, `file_io` and `closing`.
+are handled by the modules `opening`, `file_io` and `closing`. dfs.mount.handlers defines the other terms.
 """
 
 import contextlib
@@ -141,6 +144,7 @@ class OpenFiles:
                 content = self._resume(closed, recovered_file.state.status, recovered)
                 without_handle.append(content)
 
+        # Forget the recorded calls of the commits that no file will resume.
         running = {content.commit_key for content in self._contents.values()}
         calls = self._handover.calls
         calls.forget(key for key in calls.keys - running if key & COMMIT)
@@ -165,7 +169,7 @@ class OpenFiles:
             content.is_appended = True
         if note.flags & os.O_ACCMODE != os.O_RDONLY:
             content.is_writable = True
-            self._metadata.opened(content, note.status)
+            self._metadata.opened(content, note.status)  # the first of these statuses that has S3 metadata counts
             self._metadata.opened(content, content.status)
         file = OpenFile(content, note.flags, record.slot, Draft())
         file.has_written = file.is_writable  # it may have written under the previous daemon
@@ -187,8 +191,12 @@ class OpenFiles:
     ) -> tuple[Content, FileStatus, Revision]:
         """Add a user to the content of a file; `release` removes it.
 
-        Return the content, the current status, and the revision as `Content.update` returns it. A `status` that was
-        valid at `asked_s` may save a request. `is_read`: the user will read, so the request also locates the data.
+        Return the content, the current status, and its revision, or `NO_REVISION` if the file has uncommitted changes.
+        A `status` that was valid at `asked_s` may save a request. `is_read`: the user will read, so the request also
+        locates the data.
+
+        Requests are made without the lock. The loop starts again if the file was opened, closed or committed meanwhile,
+        or if its content turns out to be stale.
         """
         wants_reader = is_read
         while True:
@@ -205,7 +213,7 @@ class OpenFiles:
                 if content is None:
                     assert status is not None, "fetched above"
                     revision = revision_of(status)
-                    if not may_open_at(asked_s, revision, node):
+                    if not may_open_at(asked_s, revision, node):  # the status predates a change by this mount
                         status = None
                         wants_reader = False
                         continue
@@ -215,6 +223,7 @@ class OpenFiles:
                     node.is_open = True
                     return content, status, revision
                 content.user_count += 1
+            # The file was open already.
             try:
                 status, revision = self._revalidate(content, is_read=is_read)
                 if not content.is_stale:
@@ -234,7 +243,8 @@ class OpenFiles:
         status = content.refresh() if is_read else self._statuses.fetch(content.node)
         is_behind = revision_of(status) > revision_of(content.status)
         if (is_read or content.is_late) and is_behind and content.is_dirty:
-            # The dirty data pins an outdated base revision, which would break close-to-open consistency.
+            # Another client has committed, but the dirty data may keep the content at the older revision, which the new
+            # user must not see. `is_late`: that data is left from a closed file whose commit has failed.
             self.stop_caching(content.node)
             if content.commit_quietly():
                 status = content.refresh()
@@ -259,16 +269,18 @@ class OpenFiles:
     def release(self, content: Content) -> None:
         """Remove a user from a content. The last one commits it.
 
-        If that fails, the commit is retried in the background for as long as the file exists. An error of close(2) may
-        have reached nobody, as at the exit of a process.
+        If that fails, the commit is retried in the background for as long as the file exists. The data is not dropped,
+        because the error of close(2) may have reached nobody, as at the exit of a process.
         """
         node = content.node
-        may_commit = not self.background_commits.is_stopped  # otherwise `close` has already tried
+        # False once a commit has failed here, or after the unmount, when `close` has already tried one.
+        may_commit = not self.background_commits.is_stopped
         while True:
             with self._lock:
                 if content.user_count > 1:
                     content.user_count -= 1
                     return
+                # `keep_for_retry` declines a mere truncation whose failure the program has been told of.
                 needs_commit = content.is_dirty and (may_commit or content.keep_for_retry())
                 if not needs_commit:
                     content.user_count = 0
@@ -334,6 +346,7 @@ class OpenFiles:
             if file is None:
                 return None
             content = file.content
+            # `described` keeps the file's S3 metadata while it is being written, so it ends with the last writer.
             if content.described and (content.user_count == 1 or not self._writers(content)):
                 content.described = None
             return file
@@ -375,7 +388,10 @@ class OpenFiles:
                 self._replace_record(handle, file, note)
 
     def _fail_rewriters(self, node: Node, error: errors.DfsError) -> None:
-        """End the handles that write at offsets, because their next writes would mix with the old content."""
+        """Make a file's writable handles fail, because a full quota has cancelled its rewrite.
+
+        The file keeps its old content, with which further writes at offsets would mix. Appending handles stay usable.
+        """
         with self._lock:
             content = self._contents[node]
             for handle, file in self._writers(content).items():
@@ -458,7 +474,10 @@ class OpenFiles:
         self.stop_caching(node)
 
     def has_failed_commits(self, scope: Scope) -> bool:
-        """Return whether the file of a lock is dirty, or the last commit of a file that depends on it has failed."""
+        """Return whether the file of a lock is dirty, or the last commit of a file that depends on it has failed.
+
+        This method, `commit_inode` and `discard_dirty` implement `DirtyFiles` of dfs.mount.remote.fencing.
+        """
         if any(commit.scope.overlaps(scope) for commit in tuple(self._services.failed)):
             return True
         content = self._content_of(scope.inode or 0)
@@ -474,8 +493,16 @@ class OpenFiles:
         return None if node is None else self._contents.get(node)
 
     def discard_dirty(self, lost: list[Scope], is_protected: Protects, error: errors.DfsError) -> None:
-        """Discard the dirty data of files with lost locks, and of the other files that depend on those locks unless
-        they were closed without an error."""
+        """Discard the dirty data that may have been written under locks which the masters have given to another client.
+
+        `DelegatingHolder._discard` calls this, not when the loss is noticed, but once the programs have released the
+        lost locks: from `OrdinaryLocks.remove` at the last unlock of a file, or from `LockDelegate._start_over` when no
+        lock is left under the revoked delegations. Until then, the masters reject the commits that depend on the locks.
+        Afterwards they would accept such a commit, which could overwrite the next holder's data.
+
+        The data of a locked file is always discarded. That of another file which depends on a lock (`is_protected`) is
+        kept if the file was closed without an error, because no program could be told of the loss.
+        """
         inodes = {scope.inode for scope in lost}
         still_open = {file.content for file in tuple(self._files.values())}
         for content in tuple(self._contents.values()):

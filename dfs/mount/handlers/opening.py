@@ -4,6 +4,9 @@ An open provides close-to-open consistency. Unless the mount has `nocto`, it ask
 status, and compares that with what the kernel has cached. If the kernel's name or size of the file is outdated, the
 open is refused, and the kernel retries it (dfs.mount.handlers.stale_retries). The reply says whether the kernel may
 keep its cached pages, and whether the new handle bypasses them.
+
+A *revision* identifies the committed bytes of a file. `OpenFiles.acquire` returns `NO_REVISION` for a file that has
+uncommitted changes on this mount. dfs.mount.handlers defines the other terms.
 """
 
 import errno
@@ -83,7 +86,7 @@ class OpenRequests:
     def _create(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         name, flags, mode, umask = body
         parent = self._statuses.with_attributes(header)
-        self._retries.end(header)
+        self._retries.end(header)  # if this is the retry of a refused open, that ends here
         try:
             entry, node, status = self._create_entry(header, parent, name, mode, umask)
         except errors.AlreadyExists:
@@ -136,14 +139,18 @@ class OpenRequests:
         return self._new_handle(header, node, flags, created=status, checks_name=False)
 
     def _open_existing(self, header: k.Header, parent: Node, name: str, flags: int) -> tuple[bytes, ...]:
-        """Open the file that CREATE has found, or let the kernel retry if it has to check permissions first."""
+        """Open the file that CREATE has found to exist already.
+
+        The kernel has not checked the permissions of that file, so only its owner or root gets it here. In all other
+        cases the request is refused, and the kernel retries with a lookup and an ordinary OPEN.
+        """
         status, asked_s = self._names.find(parent, name, is_fresh=True)
         if status is None or not stat.S_ISREG(status.mode):
             raise self._retries.refuse(header, parent)
         owner_uid, _ = self._grants.owners.shown(status)
         if not is_owner_or_root(header, owner_uid):
             raise self._retries.refuse(header, parent)
-        if self._client.write_back.has_unreported_rejection(status.inode):  # OPEN reports it
+        if self._client.write_back.has_unreported_rejection(status.inode):  # only OPEN would report it for this file
             raise self._retries.refuse(header, parent)
         entry = self._statuses.entry_reply(parent, name, status, asked_s)
         node = self._nodes[k.node_of(entry)]
@@ -175,8 +182,12 @@ class OpenRequests:
     ) -> bytes:
         """Open a file with the `flags` of open(2), and return the reply.
 
-        `created` is the status of a file that this request has created. `checks_name`: the kernel has found the file
-        in its cache, so its name and size must be verified.
+        There are three callers:
+
+        - OPEN passes FUSE's own `open_flags`. The kernel may have found the file in its cache, so `checks_name` is
+          set: the name and size that it has cached must be verified.
+        - CREATE and TMPFILE pass the status of their new file as `created`. There is nothing to verify or truncate.
+        - A CREATE that has found an existing file has just looked it up, so it does not set `checks_name` either.
         """
         is_read_only = flags & os.O_ACCMODE == os.O_RDONLY
         is_write_only = flags & os.O_ACCMODE == os.O_WRONLY
@@ -193,19 +204,22 @@ class OpenRequests:
         asked_s = time.monotonic()
         known = created
         layout = None
-        if is_truncating and not is_read_only:  # with O_RDONLY no data follows, so the truncation is not delayed
+        # With the file's extents (`layout`), a truncation can wait for the commit of the data that follows it. With
+        # O_RDONLY none follows, so it is committed immediately.
+        if is_truncating and not is_read_only:
             layout = self._files.layout(node)
             known = None if layout is None else layout.status
         elif checks_name and is_read_only and not is_truncating:
             known = self._cached_status(header, node)
-            checks_name = known is None
+            checks_name = known is None  # with `nocto`, a cached status is trusted without any check
         is_read = not is_write_only and layout is None
         content, status, revision = self._files.acquire(node, known, asked_s, is_read=is_read)
 
+        # The draft makes the masters keep the commits through this handle as one version of the file.
         draft = Draft(is_creator=is_truncating or not status.size)
         try:
             if checks_name:
-                if not (is_write_only or is_truncating):
+                if not (is_write_only or is_truncating):  # the cached size only limits reads of the existing data
                     self._require_size(header, node, revision, asked_s)
                 self._names.require_named(header, node, status)
             self._record_open(header, content, flags, revision, is_created=created is not None)
@@ -227,6 +241,7 @@ class OpenRequests:
         node.pages_s = asked_s
         if reply_flags & k.OPEN_DIRECT_IO:
             flags |= os.O_DIRECT
+        # If the kernel drops its pages, they count as having `revision` only from the first use of the handle on.
         unconfirmed = NO_REVISION if reply_flags & k.OPEN_KEEP_CACHE else revision
         handle = self._files.add_handle(header, content, flags, draft, unconfirmed)
         return k.opened(handle, reply_flags)
@@ -282,7 +297,7 @@ class OpenRequests:
             content.is_appended = True
         if node.kernel_revision == NO_REVISION or revision not in (NO_REVISION, node.kernel_revision):
             self._files.stop_caching(node)  # the kernel must fetch the size before it reads
-        content.may_have_capability = not is_created
+        content.may_have_capability = not is_created  # a new file has no file capabilities for a write to remove
         content.is_created = is_created and is_writable
 
     def _choose_caching(self, content: Content, flags: int, status: FileStatus, revision: Revision) -> int:
@@ -292,8 +307,8 @@ class OpenRequests:
         """
         node = content.node
         is_write_only = flags & os.O_ACCMODE == os.O_WRONLY
-        # Through the page cache, the reader of a log would get zeros if the size grows while the last page is being
-        # read, and an appender would wait for that page.
+        # A *log* is a file that is being appended to. Through the page cache, its reader would get zeros if the size
+        # grows while the last page is being read, and an appender would wait for that page.
         is_log_reader = flags & os.O_ACCMODE == os.O_RDONLY and content.is_growing
         is_direct = self._has_direct_writes and (is_write_only or flags & os.O_APPEND or is_log_reader)
 
@@ -301,7 +316,7 @@ class OpenRequests:
         if is_write_only:
             if not is_direct:
                 node.has_pages = True
-        elif not node.has_pages and self._files.begin_pages(content, revision):
+        elif not node.has_pages and self._files.begin_pages(content, revision):  # no old pages; keep the prefilled ones
             keeps_pages = True
 
         reply_flags = k.OPEN_DIRECT_IO if is_direct else 0

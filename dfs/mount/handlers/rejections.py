@@ -3,7 +3,11 @@
 With close=async, the request for a change has succeeded long before the change can be rejected. A rejection therefore
 leaves *marks* on its subjects, such as a session or an inode (dfs.mount.write_back.rejections). This module wraps the
 handlers, so that the next request which concerns a marked subject fails: before it runs if it could build on the
-rejected change, and after it has run if it syncs.
+rejected change, and after it has run if it syncs. For example, if the creation of a file is rejected, the next mkdir or
+fsync by a process of the same session (see setsid(2)) fails. That removes the session's mark.
+
+The failure is the exception `Fenced`. If the daemon dies before it replies, the kernel sends the request again with the
+bit `k.RESENT`. Its marks are gone by then, but `Rejections.report` remembers its ID and fails it again.
 """
 
 import os
@@ -23,7 +27,7 @@ from dfs.net.parts import Kind
 
 
 class RejectionReports:
-    """Thread-safe."""
+    """Wraps the handlers whose requests can report a rejection. Thread-safe."""
 
     def __init__(
         self, rejections: Rejections, nodes: Nodes, contents: Mapping[Node, Content], calls: CallJournal
@@ -46,11 +50,12 @@ class RejectionReports:
 
     def _report_before(self, handler: Handler, header: k.Header, body: k.Body) -> Answer:
         may_have_report = self._rejections.marks or header.unique & k.RESENT
-        if may_have_report and not self._calls.pending:  # with pending calls, the previous daemon has executed it
+        # Pending calls mean that the previous daemon has passed this check and begun the change. It must finish.
+        if may_have_report and not self._calls.pending:
             self._report(header, body)
         try:
             return handler(header, body)
-        except Fenced:  # the rejection may have arrived meanwhile
+        except Fenced:  # if a rejection during the request has caused this, remove its marks: it is reported now
             self._report(header, body)
             raise
 
@@ -64,7 +69,9 @@ class RejectionReports:
         """Raise EIO if a request concerns a marked subject, and remove those marks."""
         marked = [subject for subject in self._subjects(header, body) if subject in self._rejections.marks]
         if marked:
-            for content in tuple(self._contents.values()):  # without the marks, its data would be committed
+            # The marks also keep dirty data that depends on the rejected change from being committed. Make those files
+            # fail for good before the marks are removed.
+            for content in tuple(self._contents.values()):
                 content.check_rejected()
         self._rejections.report(header.unique, marked)
 
@@ -75,11 +82,11 @@ class RejectionReports:
         match body:
             case k.Open() if not body.flags & (os.O_ACCMODE | os.O_TRUNC):  # it only reads
                 return
-            case k.Write() if not body.flags & os.O_DSYNC:
+            case k.Write() if not body.flags & os.O_DSYNC:  # it does not sync
                 return
             case k.GetXattr() if body.name != STORED:  # only reading that attribute syncs
                 return
-            case k.FsyncDirectory() | k.GetXattr():
+            case k.FsyncDirectory() | k.GetXattr():  # both sync the whole mount
                 yield WHOLE_MOUNT
             case k.Rename():
                 affected = [self._child(header.node, body.name), self._child(body.new_parent, body.new_name)]
@@ -87,7 +94,9 @@ class RejectionReports:
                 affected = [self._nodes.get(body.node)]
             case k.CopyRange():
                 affected = [self._nodes.get(body.target_node)]
-            case _ if node is not None and node.kind is Kind.DIRECTORY:  # only its fsync or rename reports its mark
+            case _ if node is not None and node.kind is Kind.DIRECTORY:
+                # A directory is marked for any rejection below it. Only its own fsync or rename reports that, and not,
+                # for example, the creation of an entry in it.
                 affected = []
         yield SESSION, session_of(header.pid)
         for affected_node in affected:

@@ -61,6 +61,7 @@ def is_spent_journal(holder: DelegatingHolder, parent: Node, name: str) -> bool:
     if database is None:
         return False
     start, end = SHARED_RANGE
+    # Only the file and the range matter for this query. EXCLUSIVE is a write lock on the range of SHARED.
     wanted = FileLock(inode=database.inode, owner=0, is_flock=False, is_exclusive=False, start=start, end=end)
     return any(granted.is_exclusive for granted in holder.locks_in_range(wanted))
 
@@ -84,14 +85,15 @@ class ConnectionLocks:
         with self._lock:
             mutex = self._mutexes.setdefault(lock.inode, threading.Lock())
         with mutex:
-            is_downgrade = lock.owner in self._holder.owners_in_range(lock)
+            is_downgrade = lock.owner in self._holder.owners_in_range(lock)  # then it has been admitted before
             reply = self._take(lock)
             if reply.blocker is not None or is_downgrade:
                 return reply
-            if self._holder.owners_in_range(lock) - {lock.owner}:  # this mount has been admitted already
+            if self._holder.owners_in_range(lock) - {lock.owner}:  # another connection on this mount has been admitted
                 return reply
             try:
-                probe = self._holder.blocker(replace(lock, is_exclusive=True))  # no request under a delegation
+                # Find other holders by asking what would block an exclusive lock.
+                probe = self._holder.blocker(replace(lock, is_exclusive=True))
                 is_used_elsewhere = probe.blocker is not None and probe.holder != self._holder.id
                 if not is_used_elsewhere or not may_use_wal(self._read_start(node.path, HEADER_SIZE)):
                     return reply

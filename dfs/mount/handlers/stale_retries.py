@@ -1,9 +1,11 @@
 """Makes the kernel retry a system call that has used an outdated cache, and recognizes that retry.
 
-The kernel uses a dentry until the change feed invalidates it, so a request can arrive at a node that no longer has the
-path which the program gave. The daemon then *refuses* the request with ESTALE. The kernel resolves the path again
-without its dentries, and retries once, in the same thread. The retry must not be refused, so a table has the last
-refusals of each thread. They are also in the handover state, so that the next daemon recognizes a retry.
+The kernel uses a cached name (a *dentry*) until the daemon learns of another client's change and invalidates it. So a
+request can arrive at a node that no longer has the path which the program gave. The daemon then *refuses* the request
+with ESTALE. The kernel resolves the path again without its dentries, and retries once, in the same thread.
+
+The retry must not be refused, so a table has the last refusals of each thread. They are also in the handover state, so
+that a restarted daemon recognizes a retry. It gets the unanswered requests again, with `k.RESENT` in their IDs.
 
 There are two kinds of refusal, which differ in how the retry is recognized.
 
@@ -64,7 +66,7 @@ class _PathUse(NamedTuple):
     node: int
     name: str
     unnamed_s: float
-    is_refused: bool
+    is_refused: bool  # False for a lookup that was let through, so that `check_new_entry` refuses the creation instead
 
 
 @dataclass(slots=True)
@@ -123,7 +125,7 @@ class StaleRetries:
         if refusal.ended_by == _PENDING:
             # If the refused request is resent, the previous daemon died before the kernel got the ESTALE.
             return caller.unique != refusal.request | k.RESENT
-        return caller.unique == refusal.ended_by | k.RESENT
+        return caller.unique == refusal.ended_by | k.RESENT  # the retry has ended, unless its last request is resent
 
     def end(self, caller: k.Header) -> bool:
         """Return whether a request belongs to the retry after `refuse`. If so, the retry ends with it."""
@@ -162,18 +164,24 @@ class StaleRetries:
             path = self._path_of(node)
         if path == node.cached_path() or (path and path == node.validated):
             return
+
+        # The node has moved or is deleted. If the kernel has long dropped the outdated dentry, the caller has reached
+        # the node in another way, for example as its working directory.
         stale = self._stale_ancestor(node)
         if stale is None or stale.unnamed_s < asked_s - INVALIDATED_WITHIN_S:
             node.validated = path
             return
+
+        # A retry helps only if something different has the old path now, and the kernel will retry.
         replacement_path = _path_by_cached_names(node)
         replacement = self._status(replacement_path)
         if replacement is None:
             return
-        if link and replacement.link == link:  # the kernel keeps its only retry for the rest of the path
+        if link and replacement.link == link:  # the same target; the rest of the path may need the only retry
             return
         if self.is_retry(caller) or is_kernel_thread(caller):
             return
+
         refusal = _PathUse(node=node.id, name=name, unnamed_s=stale.unnamed_s, is_refused=True)
         with self._lock:
             last_use = self._forget_path_use(caller.pid)
@@ -181,13 +189,15 @@ class StaleRetries:
             return
         if path == node.cached_path():  # another thread has just found it there, which has reset `unnamed_s`
             return
-        if name and self._status(f"{replacement_path}/{name}") is None:
+        if name and self._status(f"{replacement_path}/{name}") is None:  # the name is absent in both directories
             self._remember_path_use(caller.pid, refusal._replace(is_refused=False))  # for `check_new_entry`
             return
         cached = node.children.get(name)
         if cached is None:
             self._remember_path_use(caller.pid, refusal)
-        else:  # the kernel is revalidating a dentry. After an error it drops that, and sends the same lookup again.
+        else:
+            # The kernel is revalidating a dentry. After an error it drops that, and sends the same lookup again. That
+            # is not yet the retry of the system call and must be refused too, so this refusal is not remembered.
             self._nodes.drop_name(node, name, cached)
         raise self._refuse_path(node)
 

@@ -1,7 +1,9 @@
 """Fetches the status of a node, and turns it into the attributes in a reply to the kernel. Also handles STATFS.
 
-The attributes include the uncommitted changes of an open file. The kernel caches dentries and attributes for
-`TRACKED_VALID_S` while the change feed can invalidate them, and otherwise for at most `VALID_S`.
+A *status* is the metadata of a file as the masters report it. The attributes also include the uncommitted changes of an
+open file, which its `Content` holds. The kernel caches names and attributes for `TRACKED_VALID_S` while they are
+*tracked*: the change feed would report another client's change, and so invalidate them. Otherwise it caches them for at
+most `VALID_S`.
 
 `asked_s` is always the time at which a status was requested from the masters. It decides whether the status may be
 cached (dfs.mount.cache.freshness).
@@ -25,7 +27,7 @@ from dfs.mount.remote.client import MountClient
 from dfs.mount.status import DIRTY_REVISION, GONE, GrowingStatus, Revision, attributes_of, revision_of
 from dfs.net.parts import FileStatus, Kind
 
-VALID_S: Final = 0.7  # one second, together with the age of a cached listing
+VALID_S: Final = 0.7  # the daemon's own copy may be `ANSWER_AGE_MAX_S` old, which makes one second in all
 TRACKED_VALID_S: Final = 60.0
 BLOCK_SIZE: Final = 4096  # the unit of statfs(2)
 ABSENT: Final = (errors.NotFound, errors.NotADirectory)  # the errors for a path that does not exist
@@ -74,8 +76,10 @@ class Statuses:
         if node.id == k.ROOT:
             node.name = status.path
         revision = revision_of(status)
+        # A revision below one that this mount had committed before the request means that the masters were restored
+        # from a backup. Accept it, unless a new commit has ended meanwhile, or `_attributes` would fetch it forever.
         if revision < committed_before and node.committed_revision == committed_before:
-            node.committed_revision = revision  # the masters were restored
+            node.committed_revision = revision
         self._nodes.cache(node, status, asked_s)
         return status
 
@@ -103,7 +107,7 @@ class Statuses:
         cached = None if is_fresh else self._nodes.cached(node)
         if cached is not None:
             status, asked_s = cached
-            if not isinstance(status, GrowingStatus):
+            if not isinstance(status, GrowingStatus):  # appends grow such a file without a report in the change feed
                 if content is not None and content.has_changes:
                     content.update(status, asked_s)
                 return cached
@@ -112,7 +116,7 @@ class Statuses:
             return self.fetch(node), asked_s
         try:
             status = self.fetch(node)
-        except errors.Conflict:  # what its reader has located can still be read
+        except errors.Conflict:  # the file is gone, but its open handles can still read the chunks that they know
             return content.status, asked_s
         content.update(status, asked_s)  # otherwise reads would stop at the old size
         return status, asked_s
@@ -131,7 +135,8 @@ class Statuses:
     def require_same(self, node: Node) -> None:
         """Raise `Conflict` if a node is in the trash, and an entry that was deleted later has taken its name there.
 
-        The kernel has not checked the permissions of that entry.
+        Nodes in the trash are addressed by path, so the caller's last request may have reached that other entry, whose
+        permissions the kernel has not checked. `fetch` compares the inodes.
         """
         if node.is_in_trash:
             self.fetch(node)
@@ -192,7 +197,7 @@ class Statuses:
         if dirty is not None and self._has_attributes(node):
             attributes = self._show(node, dirty, DIRTY_REVISION)
             return k.attributes(attributes, self._valid_s(node, dirty, NEVER))
-        is_refreshing = node.kernel_size.is_refreshing(time.monotonic())
+        is_refreshing = node.kernel_size.is_refreshing(time.monotonic())  # an open is being retried for its size
         status, asked_s = self._committed(node, is_fresh=is_refreshing)
         valid_s = 0.0 if _is_deleted_root(node, status) else self._valid_s(node, status, asked_s)
         reply = k.attributes(self._attributes(node, status), valid_s)
@@ -202,7 +207,9 @@ class Statuses:
     def entry_reply(self, parent: Node, name: str, status: FileStatus, asked_s: float) -> bytes:
         """Return the reply for an entry of a directory, and count the reference that it gives the kernel."""
         node = self._nodes.refer(parent, name, status, asked_s=asked_s)
-        if status.link_count > 1 and not node.aliases:  # its only cached name needs no check at an open
+        # An open verifies the cached names of a hard-linked file (`Names.is_still_named`). If this is the only one, the
+        # status has just done so.
+        if status.link_count > 1 and not node.aliases:
             node.validated = (status.link_count, status.ctime_us)
         return self.referenced_reply(parent, node, status, asked_s)
 
@@ -248,11 +255,11 @@ class Statuses:
             status = self.fetch(node)  # the given one predates a local commit
 
         if content is not None and content.is_dirty and status.inode == node.inode:
-            content.update(status)  # so that its queued ctime does not replace a later one
+            content.update(status)  # only a ctime is uncommitted here, and it must not replace a later one
         attributes = self._show(node, status, revision)
         record = node.last_record
         if record is not None and record.is_in_tail_of(status) and record.time_ns > attributes.mtime_ns:
-            # The masters learn the time of a record append up to `TOUCH_INTERVAL_S` later.
+            # This mount has appended to the file. The masters learn the time of that up to `TOUCH_INTERVAL_S` later.
             return attributes._replace(
                 atime_ns=record.time_ns if node.atime_ns is None else node.atime_ns,
                 mtime_ns=record.time_ns,
@@ -271,7 +278,7 @@ class Statuses:
         is_setgid_directory = status.mode & stat.S_ISGID and status.kind is Kind.DIRECTORY
         node.inherited_gid = status.gid if is_setgid_directory else None
         node.acls = dict(status.xattrs) if status.xattrs else NO_ACLS
-        inode = node.shown_inode(status.inode) if node.salt else status.inode
+        inode = node.shown_inode(status.inode) if node.salt else status.inode  # each snapshot has its own numbers
         attributes = attributes_of(status, inode, node.atime_ns)
         node.kernel_size.replied(attributes.size, node.replied_s)
         if self._grants.has_key:
@@ -281,6 +288,7 @@ class Statuses:
 
     def _valid_s(self, node: Node, status: FileStatus, asked_s: float, parent: Node | None = None) -> float:
         """Return how long the kernel may cache a reply about a node. With `parent`, the reply includes its dentry."""
+        # A barrier (dfs.mount.fuse.barriers) delays the GETATTR requests for a directory, so the kernel must send them.
         if not node.may_be_cached() or self._barriers.is_raised(node.id):
             return 0.0
         if parent is None:
