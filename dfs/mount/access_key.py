@@ -15,21 +15,24 @@ from dfs.net.parts import FileStatus, NewAttributes
 def options_for(key: KeyRecord, path: str, options: MountOptions) -> MountOptions:
     """Return the options for mounting a path with a key; raise `AccessDenied` unless it may read and list there.
 
+    A *grant* gives the key rights in one directory tree. The rights that count are those anywhere in the outermost
+    granted tree that contains the path, or all rights of the key if there is none.
+
     A mount that the key cannot write to is read-only. If the path is an ancestor of the key's grants, the mount stays
-    writable, because a grant that is added below it may be.
+    writable, because a writable grant may be added below it later.
     """
     root = key.grants.root_of(path)
     rights = key.grants.rights if root is None else key.grants.rights_within(root)
     if missing := (KeyRights.READ | KeyRights.LIST) & ~rights:
         names = " and ".join(KeyRights(missing).names)
         raise AccessDenied(f"a mount needs the rights read and list, but access key {key.name!r} lacks {names}")
-    may_write = bool(rights & KeyRights.APPEND) or key.grants.is_ancestor(path)
+    may_write = bool(rights & KeyRights.APPEND) or key.grants.is_ancestor(path)  # `WRITE` implies `APPEND`
     return replace(unshared(options), is_read_only=options.is_read_only or not may_write)
 
 
 def unshared(options: MountOptions) -> MountOptions:
     """Disable `allow_other` unless it was given, even for root: everyone who uses the mount acts as the key."""
-    return replace(options, is_shared=bool(options.is_shared))
+    return replace(options, is_shared=bool(options.is_shared))  # None would mean "if root mounts"
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,20 +45,24 @@ class OwnerMap:
     A key with an owner creates all entries as that owner, whose UID and GID are shown as those of the local user. The
     owner's supplementary groups are shown as the local user's primary group, unless the local account has them too:
     the kernel would otherwise deny their permissions. That GID then stands for several stored groups, so setting it
-    never moves an entry from one of them to another.
+    never moves an entry from one of them to another. For example, if the stored group 50 is shown as 1000, `chgrp 1000`
+    leaves a file of that group in group 50.
 
     A key without an owner creates entries as the local user on a mount, and as the owner of their directory elsewhere.
-    The directories of its grants, and the entries of their owners, are then shown as the local user's.
+    The directories of its grants are then shown as the local user's, as are the entries of their owners except root.
 
-    This is part of the handover state, so its fields must not change.
+    The fields for a key with an owner and for one without are never set together. This is part of the handover state,
+    so the fields must not change.
     """
 
     local: tuple[int, int] = (0, 0)  # UID and GID of the local user
-    owner: tuple[int, int] | None = None  # UID and GID of the key's owner
-    directory_inode: int = 0  # of the key's own directory, if the key has no owner
-    directory_uid: int = 0  # its owner
+    owner: tuple[int, int] | None = None  # UID and GID of the key's owner, if it has one
+    # For a key without an owner
+    directory_inode: int = 0  # of the directory of its first grant
+    directory_uid: int = 0  # the owner of that directory
     more_inodes: frozenset[int] = frozenset()  # the same for its other grants
     more_uids: frozenset[int] = frozenset()
+    # For a key with an owner
     groups: frozenset[int] = frozenset()  # the supplementary groups of the key's owner
     mapped_groups: frozenset[int] = frozenset()  # those that are shown as the local GID
 

@@ -55,7 +55,7 @@ def _wait_until_ready(child_pid: int, reader: int) -> int:
         if pipe.read() == READY:
             return 0
     _, wait_status = os.waitpid(child_pid, 0)
-    return os.waitstatus_to_exitcode(wait_status) or 1
+    return os.waitstatus_to_exitcode(wait_status) or 1  # an exit before `ready` is a failure, whatever its status
 
 
 @contextlib.contextmanager

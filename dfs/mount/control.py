@@ -24,7 +24,9 @@ UNMOUNT_WAIT_S: Final = 10.0  # how long an unmount waits for processes that sti
 UNMOUNT_POLL_S: Final = 0.1
 USERS_NAMED_MAX: Final = 3  # of these processes, in the error message
 ABORT_WAIT_S: Final = 30.0  # for the daemon to save its unsent changes
-ABORTED_S: Final = 2.0  # for which an aborted mount stays, so that released scripts fail and do not use the directory
+# How long an aborted mount stays mounted. A script whose call has just failed then gets errors for its next commands
+# too, instead of writing into the bare mount point.
+ABORTED_S: Final = 2.0
 _CANNOT_ASK: Final = frozenset(  # the daemon is dead, does not serve this caller, or lacks the attribute
     {errno.ENOTCONN, errno.ECONNABORTED, errno.EOPNOTSUPP, errno.ENODATA, errno.EACCES, errno.EPERM}
 )
@@ -48,7 +50,10 @@ def restart(mount_point: Path) -> str:
 
 
 def remount(mount_point: Path, options: MountOptions, *, is_fake: bool = False) -> None:
-    """Replace the kernel's flags of a mount. Dirty data is committed before the mount becomes read-only."""
+    """Replace the kernel's flags of a mount. Dirty data is committed before the mount becomes read-only.
+
+    With `is_fake` (`mount -f`), only check that this is permitted.
+    """
     resolved = device.mounted_at(mount_point.absolute())
     _require_mount(resolved)
     if os.geteuid() != 0:
@@ -92,7 +97,9 @@ def unmount(
 def force_unmount(mount_point: Path) -> None:
     """Fail all calls on a mount, and unmount it. Raise `LocalFileError` unless its changes are stored or saved.
 
-    Only root can abort a mount without its daemon. For other users the mount then stays, so that they can try again.
+    The daemon is first asked to *abort*: to fail all calls, and to have its unsent changes saved on the local disk. If
+    it refuses or does not respond, only root can end the calls, with `MNT_FORCE`. For other users the mount then stays,
+    so that they can try again.
     """
     _require_mount(mount_point)
     abort_error = _abort(mount_point)
@@ -165,7 +172,7 @@ def _wait_until_stored(mount_point: Path) -> None:
     try:
         _read_attribute(mount_point, device.STORED)
     except OSError as error:
-        if error.errno not in _CANNOT_ASK:
+        if error.errno not in _CANNOT_ASK:  # a mount whose daemon cannot be asked must still be unmountable
             raise LocalFileError(
                 f"{str(mount_point)!r} is still mounted: {_failure_text(mount_point, error)}"
             ) from None
@@ -174,7 +181,7 @@ def _wait_until_stored(mount_point: Path) -> None:
 def _failure_text(mount_point: Path, error: OSError) -> str:
     """Explain why the daemon could not commit its dirty data."""
     unstored = _read_text(mount_point, device.UNSTORED)
-    if unstored == "" and error.errno == errno.EIO:
+    if unstored == "" and error.errno == errno.EIO:  # the commit has failed, but has left nothing to retry
         return "some of its changes were rejected. Check the log of the mount and the trash, then try again"
     of_files = f" of {unstored}" if unstored else ""
     return (
@@ -198,7 +205,10 @@ def _read_text(mount_point: Path, name: str) -> str | None:
 
 
 def _read_attribute(mount_point: Path, name: str, wait_s: float | None = None) -> bytes:
-    """Ask the daemon in a thread that it recognizes. Ctrl-C could not interrupt the call in the main thread."""
+    """Read an attribute in another thread, so that Ctrl-C and `wait_s` can end the wait.
+
+    The daemon recognizes that thread by its name. During an outage, it fails the request instead of letting it wait.
+    """
     answer: Future[bytes] = new_future()
 
     def ask() -> None:

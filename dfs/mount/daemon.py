@@ -61,10 +61,11 @@ log = get_logger(__name__)
 def check_mount_point(mount_point: Path, *, is_fake: bool = False) -> Path:
     """Validate a mount point and return its resolved path.
 
-    Unless `is_fake` is set, create the directory if it is missing, and detach a mount whose daemon has died.
+    Create the directory if it is missing, and detach a mount whose daemon has died. With `is_fake` (`mount -f`), change
+    nothing.
     """
     mount_point = mounted_at(mount_point.absolute())
-    if not is_mounted(mount_point):  # otherwise this could wait for the cluster
+    if not is_mounted(mount_point):  # `realpath` accesses a mount, and could wait for its cluster
         mount_point = Path(os.path.realpath(mount_point))
     if mount_point == ROOT:
         raise InvalidArgument("cannot mount on '/': that would hide this machine's root file system")
@@ -106,6 +107,7 @@ def _is_dead(mount_point: Path) -> bool:
 
 def _check_hidden_files(task: Task) -> None:
     """Refuse a mount point that contains files which a daemon reads after mounting: it would deadlock on itself."""
+    # With the option `wait` (`is_patient`), the changes of earlier mounts are read only after mounting.
     saved_changes = copies_directory().parent if task.options.is_patient else None
     needed = (Path(sys.prefix), task.access.secret_file, task.access.key_file, task.log_file, saved_changes)
     for path in needed:
@@ -156,11 +158,12 @@ def _supervise(task: Task, held: Held, hooks: Hooks, leave: Callable[[], None] =
     key_id = b"" if access.key is None else access.key.id
     task = task._replace(access=access, key_id=key_id)
     status = new_supervisor(task, held, hooks).run(leave)
-    if status == 0 or held.is_first:  # everything is stored, or nothing was mounted
+    # `run` also returns 0 in each forked daemon that finishes. Only the supervisor continues below.
+    if status == 0 or held.is_first:  # everything is stored, or the first daemon has failed before it mounted
         return status
-    has_given_up = status != UNSENT_STATUS  # on daemons that have crashed
+    has_given_up = status != UNSENT_STATUS  # a daemon has crashed, and the supervisor has started no other
     if has_given_up:
-        held.is_ending = True  # as after a signal, so that a service manager can mount again
+        held.is_ending = True  # exit soon, as after a stop signal, so that a service manager can mount again
     sending_status = keep_sending(task, held, on_saved=held.close_device)
     return 1 if has_given_up else sending_status
 
@@ -172,7 +175,7 @@ def new_supervisor(task: Task, held: Held, hooks: Hooks) -> Supervisor:
         try:
             run_daemon(task, held, hooks)
         except Exception:
-            if not held.is_first:  # standard error is /dev/null by now
+            if not held.is_first:  # only the first daemon can report an error on standard error
                 log.exception("mount_server_failed")
             raise
 
@@ -206,12 +209,12 @@ def main() -> int:
     task, held = Task.from_text(sys.argv[1])
     configure("mount", str(task.mount_point), "info", task.log_file)
     is_trial = sys.argv[2:] == [TRIAL]
-    if is_trial:
+    if is_trial:  # the running supervisor only checks that this version could take over
         pinned(task.access, task.key_id).load_key()  # each daemon will need it
         return 0
     for descriptor in (held.memory, held.device):
         os.set_inheritable(descriptor, False)
-    signal.signal(signal.SIGTERM, lambda _number, _frame: sys.exit())
+    signal.signal(signal.SIGTERM, lambda _number, _frame: sys.exit())  # each daemon starts with this handler
     log.info("mount_restarted", version=__version__, pid=os.getpid())
     return _supervise(task, held, Hooks())
 

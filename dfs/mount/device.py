@@ -37,7 +37,7 @@ _USER: Final = re.compile(r"\buser_id=(\d+)")
 RESTART: Final = "user.dfs.restart"  # restarts the daemon; the value is the new version and PID
 STORED: Final = "system.dfs.stored"  # commits all dirty data; system.* needs no permission
 UNSTORED: Final = "system.dfs.unstored"  # the paths of some files whose commits fail, as text
-ABANDONED: Final = "system.dfs.abandoned"  # the same for closed files whose changes were not applied
+ABANDONED: Final = "system.dfs.abandoned"  # the paths of some closed files whose changes were not applied
 ABORT: Final = "system.dfs.abort"  # fails all calls, and returns when unsent changes are saved
 ASKING_THREAD: Final = "dfs-umount"  # the name of the thread that reads `STORED` and the like
 UNMOUNTERS: Final = ("umount", HELPER)  # programs that examine a mount first, and unmount it even if that fails
@@ -150,6 +150,7 @@ def mount(mount_point: Path, source: str, options: MountOptions = DEFAULTS) -> i
     if not is_root:
         os.close(fd)  # the helper opens its own
         return _mount_by_helper(mount_point, source, [*fuse_options, *flags])
+    # `rootmode` is S_IFDIR in octal: the root of the file system is a directory.
     data = ",".join([f"fd={fd},rootmode=40000,user_id={os.getuid()},group_id={os.getgid()}", *fuse_options])
     if error_number := call_mount(source, mount_point, FILE_SYSTEM_TYPE, sum(flags.values()), data):
         os.close(fd)
@@ -239,7 +240,7 @@ def is_connected(fd: int) -> bool:
     """Return whether the file system of a FUSE device is neither unmounted nor aborted."""
     poll = select.poll()
     poll.register(fd, select.POLLERR)
-    return not poll.poll(0)
+    return not poll.poll(0)  # the device reports POLLERR once its connection has ended
 
 
 def detach(mount_point: Path) -> None:
@@ -250,7 +251,8 @@ def detach(mount_point: Path) -> None:
 
 def detach_own(mount_point: Path, fd: int, device: str) -> None:
     """Detach the file system that `fd` serves, whose number is `device`, unless another one has taken its place."""
-    if device_at(mount_point) == device and is_connected(fd):  # afterwards, another file system can get its number
+    # The number alone is no proof, because the kernel reuses it once the file system has ended.
+    if device_at(mount_point) == device and is_connected(fd):
         detach(mount_point)
 
 
@@ -265,6 +267,7 @@ def detach_all(mount_point: Path, *, aborts: bool = False) -> None:
     error_number = 0
     while not error_number:  # each call removes one file system
         error_number = try_unmount(mount_point, flags)
+    # EINVAL and ENOENT normally mean that nothing is left. The mount table confirms it.
     if error_number not in (errno.EINVAL, errno.ENOENT) or device_at(mount_point):
         raise call_error(error_number, "unmount", mount_point)
 

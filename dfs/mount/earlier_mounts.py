@@ -20,7 +20,7 @@ lazy from dfs.mount.task import Task
 
 WAIT_S: Final = 5.0  # for the changes to be stored
 POLL_S: Final = 0.05
-_UNREADABLE: Final = (OSError, DfsError, ValueError, KeyError, TypeError)
+_UNREADABLE: Final = (OSError, DfsError, ValueError, KeyError, TypeError)  # from loading or parsing a saved task
 
 log = get_logger(__name__)
 
@@ -59,6 +59,7 @@ def sender_log(task: Task, directory: Path) -> Path:
 
 
 def _wait_and_warn(statuses: dict[Path, _Status]) -> Iterator[str]:
+    """Wait for the awaited directories to disappear, which means that their changes are stored. Yield warnings."""
     awaited = {directory for directory, status in statuses.items() if status.is_awaited}
     deadline_s = time.monotonic() + WAIT_S
     while awaited.intersection(saved_directories()) and time.monotonic() < deadline_s:
@@ -98,15 +99,18 @@ def _wake_sender(directory: Path) -> _Status:
 
 
 def _start_sender(directory: Path, task: Task) -> _Status | None:
-    """Have the changes in a directory sent. Return None if their cluster has another name."""
+    """Have the changes in a directory sent. Return None if their cluster has another name.
+
+    The program that is run here returns as soon as the sender is in the background.
+    """
     try:
         with SavedState(directory) as saved:
-            if not saved.has_state:
+            if not saved.has_state:  # saving has failed, so only a sender that is still running has the changes
                 return _wake_sender(directory)
             earlier = _task_of(saved)
             if earlier.access.cluster != task.access.cluster:
                 return None
-            if set(earlier.access.masters).isdisjoint(task.access.masters):
+            if set(earlier.access.masters).isdisjoint(task.access.masters):  # it may be another cluster of that name
                 return _Status(f"they are for the masters {', '.join(earlier.access.masters)}")
             saved.touch()  # in case a sender is running; the new one then exits
         command = [*python("dfs.mount.unsent"), str(directory), task.to_text_without_descriptors()]

@@ -40,10 +40,10 @@ log = get_logger(__name__)
 class HostedMount(NamedTuple):
     """What a process needs to take over. It must close the descriptors once the mount `is_released`."""
 
-    saved: SavedState
-    memory: int
-    device: int
-    can_resend: bool
+    saved: SavedState  # the directory for the copy on disk
+    memory: int  # the descriptor of the handover state
+    device: int  # that of /dev/fuse
+    can_resend: bool  # the kernel can resend unanswered requests, without which no new daemon can serve the mount
 
     @property
     def descriptors(self) -> tuple[int, int, int]:
@@ -60,7 +60,7 @@ class HostedMount(NamedTuple):
 
 
 def key_access(key_file: Path) -> ClusterAccess:
-    """Return the access of a key file with its key loaded. An expired key must not prevent a takeover."""
+    """Return the access of a key file. Unlike `KeyFile.load`, accept an expired key, so that a takeover succeeds."""
     parsed = KeyFile.parse(key_file.read_bytes(), str(key_file))
     return ClusterAccess(parsed.key.cluster, parsed.masters, key_file=key_file, key=parsed.key, root=parsed.root)
 
@@ -87,7 +87,7 @@ def take_over(task: Task, hosted: HostedMount) -> int:
         return 0
     if not _can_continue(held):
         return _send_rest(task, held, saved)
-    saved.clear()  # the copy on disk would be outdated as soon as the next daemon runs
+    saved.clear()  # the next daemon continues from the memory, so the copy on disk must never be sent
     return _supervise(task, held, saved)
 
 
@@ -105,18 +105,19 @@ def _can_continue(held: Held) -> bool:
 
 
 def _take_supervisor_lock(saved: SavedState) -> None:
-    """Wait until the previous supervisor has exited. Its daemon must die with it.
+    """Wait until the previous supervisor has exited. Its daemon dies with it (dfs.csi.mount_service).
 
-    This process keeps the lock until it exits. Unlike the lock of the directory, no other process shares it.
+    This is a POSIX lock on the file `MOUNTED`. Unlike the lock of the directory, no other process shares it. The file
+    is never closed, so this process keeps the lock until it exits.
     """
-    with suppress(FileNotFoundError):
+    with suppress(FileNotFoundError):  # the mount is released, so there is nothing to supervise
         marker = os.open(MOUNTED, os.O_WRONLY, dir_fd=saved.fileno())
         fcntl.lockf(marker, fcntl.LOCK_EX)
 
 
 def _prepare(client: MountClient, _task: Task) -> None:
     client.cluster_status()  # fails if the cluster cannot be used
-    if any(earlier_mounts.retry()):
+    if any(earlier_mounts.retry()):  # it yields a warning for whatever earlier mounts have left
         log.warning("mount_earlier_changes_remain", directory=copies_directory().parent)
 
 
@@ -128,11 +129,12 @@ def _supervise(task: Task, held: Held, saved: SavedState, mounted: Callable[[], 
     is_daemon = os.getpid() != supervisor_pid  # `run` also returns in the daemons that it forks
     if is_daemon:
         return status
-    if status == 0 or held.is_first:  # everything is stored, or nothing was mounted
+    if status == 0 or held.is_first:  # everything is stored, or the first daemon has failed before it mounted
         saved.remove()
         return status
     if status == UNSENT_STATUS and _can_continue(held):
-        # This may be a shutdown of the machine, after which no process takes over from the memory.
+        # The daemon was stopped, and the mount stays for the next supervisor. The copy is needed in case this is a
+        # shutdown of the machine, after which the memory is gone.
         saved.write(task.to_text_without_descriptors(), held.memory)
         log.info("mount_handed_over", folder=task.mount_point)
         return 0
@@ -143,6 +145,7 @@ def _pods(task: Task, saved: SavedState, client: MountClient) -> Pods:
     """Return what a daemon needs to apply the rules of dfs.mount.succession."""
 
     def has_left(written_ns: int) -> bool:
+        """Return whether a pod has left since a change was written. If so, report changes that are not applied."""
         has_left_since = written_ns < saved.departure_ns
         if has_left_since:  # the writer may no longer be there to get an error
             start_report(saved, task)
@@ -153,5 +156,5 @@ def _pods(task: Task, saved: SavedState, client: MountClient) -> Pods:
 
 def _send_rest(task: Task, held: Held, saved: SavedState) -> int:
     """End the mount, and send the changes that it still has."""
-    os.close(held.device)  # programs that still use the mount get an error once it is released
+    os.close(held.device)  # programs that still use the mount get an error once the other processes close it too
     return keep_sending(task, held, saved)

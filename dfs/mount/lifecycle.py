@@ -5,6 +5,9 @@ later one is a successor: it inherits the device, and continues from the handove
 
 A daemon that cannot store all changes exits with `UNSENT_STATUS`. It can do so at any moment, because the handover
 state is always valid, and the supervisor then has the changes sent.
+
+A stop signal normally unmounts. The daemon of a *hosted* mount (dfs.mount.hosted) instead leaves the mount in place,
+for another process to take over.
 """
 
 import contextlib
@@ -78,6 +81,8 @@ def run_daemon(task: Task, held: Held, hooks: Hooks) -> None:
 
 
 class _Daemon:
+    """One daemon. `held` is its copy of the supervisor's state as of the fork, so `held.is_first` never changes."""
+
     def __init__(
         self, task: Task, held: Held, hooks: Hooks, *, handover: HandoverState, client: MountClient, supervisor_pid: int
     ) -> None:
@@ -89,6 +94,7 @@ class _Daemon:
         self._supervisor_pid = supervisor_pid
 
     def run(self) -> None:
+        """Mount or take over, serve until the unmount or a stop signal, and store the remaining changes."""
         mount_point = self._task.mount_point
         connection = self._mount() if self._held.is_first else self._inherited_connection()
         device_number = self._handover.device_number(device_at(mount_point))
@@ -97,26 +103,28 @@ class _Daemon:
         try:
             filesystem = self._new_filesystem(connection)
             server = self._new_server(connection, filesystem)
-            gc.freeze()
+            gc.freeze()  # later collections skip what was restored
             gc.enable()
             readahead.follow(reader.efficient_size)
             if self._held.is_first:
                 self._held.hand_over(connection.fd, can_resend=connection.can_resend)
         except BaseException:
-            if self._held.is_first:
+            if self._held.is_first:  # the supervisor does not have the device yet, so no successor can take over
                 detach(mount_point)
             raise
         self._log_mounted(connection)
 
         _handle_stop_signals()
-        self._client.core.masters.fails_early = False  # programs take an error for a missing file
+        # While serving, a call that all servers refuse retries for its whole timeout, because programs can mistake an
+        # error for a missing file. After the unmount, it may fail sooner again.
+        self._client.core.masters.fails_early = False
         try:
             server.start(is_successor=not self._held.is_first, held=connection.early_requests)
             if self._held.is_first:
                 self._hooks.ready()
-            if self._held.is_ending:  # the signal came before this daemon
+            if self._held.is_ending:  # the supervisor got a stop signal before it started this daemon
                 raise SystemExit
-            while not server.run(TICK_S):
+            while not server.run(TICK_S):  # until the unmount
                 readahead.follow(reader.efficient_size)
         except SystemExit:  # from a stop signal
             if self._held.is_hosted:
@@ -125,7 +133,8 @@ class _Daemon:
 
         self._client.core.masters.fails_early = True
         _close(filesystem, is_supervised=self._is_supervised())
-        log.info("unmounted", folder=mount_point)  # keep the device open: threads still use its descriptor number
+        log.info("unmounted", folder=mount_point)
+        # The device is not closed, because other threads still use its descriptor number.
 
     def _is_supervised(self) -> bool:
         """Return whether the supervisor is still running."""
@@ -134,28 +143,29 @@ class _Daemon:
     # --- starting -------------------------------------------------------------------------------------------
 
     def _inherited_connection(self) -> _Connection:
-        # The features that were really negotiated are in the handover state.
+        # `k.WANTED` is a placeholder. `Filesystem` takes the negotiated features from the handover state.
         return _Connection(self._held.device, k.WANTED, can_resend=self._held.can_resend, early_requests=[])
 
     def _mount(self) -> _Connection:
         """Mount, and contact the cluster.
 
-        Without the option `wait` the cluster is contacted first, so that a wrong address mounts nothing. With it, the
-        rights of an access key are known only after mounting. Only root's mount then becomes read-only for a key that
-        may only read; the masters refuse the writes of other mounts.
+        Normally the cluster is contacted first, so that a wrong address mounts nothing. With the option `wait`
+        (`is_patient`), the order is reversed, and the rights of an access key are known only after mounting. If the key
+        may only read, the mount is then changed to read-only. Only root can do that, so a failure is ignored: the
+        masters refuse the writes anyway.
         """
         task = self._task
         options = task.options
         if not options.is_patient:
             options = self._contact_cluster()
         elif task.access.uses_key:
-            options = unshared(options)
+            options = unshared(options)  # `allow_other` cannot be changed after mounting
         source = task.source or f"{task.access.cluster}:{task.path}"
         fd = mount(task.mount_point, source, options)
         device_number = device_at(task.mount_point)
         requests = HeldRequests(fd, options)
         try:
-            features = begin(fd, self._optional_features())
+            features = begin(fd, self._optional_features())  # answers the kernel's INIT request
             if options.is_patient:
                 permitted = requests.hold_during(self._contact_cluster)
                 if permitted != options:
@@ -240,11 +250,14 @@ def _exit_without_unmounting(filesystem: Filesystem) -> NoReturn:
     committing = threading.Thread(target=filesystem.commit_quietly, name="dfs-mount-leave", daemon=True)
     committing.start()
     committing.join(LEAVE_S)
-    os._exit(UNSENT_STATUS)  # programs can write until this moment
+    os._exit(UNSENT_STATUS)  # never 0, because programs can write until this moment
 
 
 def _close(filesystem: Filesystem, *, is_supervised: bool) -> None:
-    """Store the remaining changes. If that fails or takes long, exit and leave them to the supervisor."""
+    """Store the remaining changes. If that fails or takes long, exit and leave them to the supervisor.
+
+    Without a supervisor, wait for as long as it takes, and log what is lost.
+    """
 
     def exit_if_unsent() -> None:
         if is_supervised and filesystem.unsent_paths():
@@ -254,9 +267,9 @@ def _close(filesystem: Filesystem, *, is_supervised: bool) -> None:
     closing = threading.Thread(target=filesystem.close, name="dfs-mount-close", daemon=True)
     closing.start()
     closing.join(CLOSE_S)
-    exit_if_unsent()
+    exit_if_unsent()  # it takes too long
     closing.join()
-    exit_if_unsent()
+    exit_if_unsent()  # it has failed
     for path in filesystem.unsent_paths():
         log.error("mount_bytes_lost", path=path, reason="the supervisor has exited")
 

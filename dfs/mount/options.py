@@ -38,10 +38,10 @@ class MountOptions:
     timeout_s: float = TIMEOUT_S
     memory_size: int = MEMORY_SIZE
     has_locks: bool = True  # locks are cluster-wide instead of local to the mount
-    config: str = ""
-    log: str = ""
-    has_programs: bool = True  # exec
-    is_patient: bool = False  # wait: retry until the cluster is reachable
+    config: str = ""  # the path of cluster.ini
+    log: str = ""  # the path of the log file
+    has_programs: bool = True  # exec: programs can be run from the mount
+    is_patient: bool = False  # wait: mount at once, and retry until the cluster is reachable
     follows_symlinks: bool = True
     is_remount: bool = False
     selinux: tuple[str, ...] = ()  # whole options, such as context=...

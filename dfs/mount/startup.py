@@ -30,18 +30,24 @@ POLL_S: Final = 0.1  # between checks of the connection attempt and of the waiti
 
 @dataclass(slots=True)
 class _Request:
-    data: bytes
+    """A FUSE request that waits for the cluster."""
+
+    data: bytes  # as read from the device
     header: k.Header
     body: k.Body
     deadline_s: float
     interrupt: bytes = b""  # the INTERRUPT request, once its process has received a signal
 
     def is_abandoned(self) -> bool:
-        """Return whether a signal ends the wait."""
+        """Return whether a signal ends the wait. See dfs.mount.interrupts.
+
+        A fatal signal always does. Ctrl-C does only for a request that changes nothing, and only in programs that are
+        known not to ignore the error.
+        """
         if not self.interrupt:
             return False
         thread = self.header.pid
-        if thread == 0:  # it is outside the daemon's PID namespace, so its signals cannot be examined
+        if thread == 0:  # the caller is outside the daemon's PID namespace, so its signals cannot be examined
             return True
         return is_exiting(thread) or (changes_nothing(self.body) and is_stopping(thread))
 
@@ -69,7 +75,8 @@ class HeldRequests:
         threading.Thread(target=run, name="dfs-mount-connect", daemon=True).start()
         poll = select.poll()
         poll.register(self._fd, select.POLLIN)
-        os.set_blocking(self._fd, False)  # the kernel withdraws the request of a killed process
+        # A read could block even after `poll`, because the kernel withdraws the request of a killed process.
+        os.set_blocking(self._fd, False)
         while not outcome.done():
             if poll.poll(POLL_S * 1000):
                 self._receive()
@@ -89,7 +96,7 @@ class HeldRequests:
     def _receive(self) -> None:
         try:
             data = os.read(self._fd, k.REQUEST_SIZE_MAX)
-        except BlockingIOError, FileNotFoundError:
+        except BlockingIOError, FileNotFoundError:  # the request was withdrawn
             return
         except OSError as error:
             raise LocalFileError("the file system was unmounted before the cluster responded") from error
@@ -100,7 +107,7 @@ class HeldRequests:
         elif header.opcode not in k.NO_REPLY:
             if isinstance(body, k.GetXattr) and body.name == ABORT and may_control_mount(header):
                 self._is_aborted = True
-            is_from_unmounter = name_of(header.pid) in UNMOUNTERS  # it unmounts even if its request fails
+            is_from_unmounter = name_of(header.pid) in UNMOUNTERS  # umount(8) goes on if its request fails
             timeout_s = 0 if is_from_unmounter else self._timeout_s
             self._requests[header.unique] = _Request(data, header, body, deadline_s=time.monotonic() + timeout_s)
 
@@ -116,7 +123,7 @@ class HeldRequests:
         if self._is_aborted:
             return errno.ENOTCONN
         if isinstance(request.body, k.GetXattr) and request.body.name in (ABANDONED, ABORT, STORED, UNSTORED):
-            return errno.ENODATA  # `dfs umount` has nothing to wait for
+            return errno.ENODATA  # a query of `dfs umount`, which need not wait because nothing was written yet
         if request.is_abandoned():
             return errno.EINTR
         if time.monotonic() >= request.deadline_s:

@@ -9,20 +9,26 @@ Before a pod that can write starts, the node plugin therefore stores the ID of t
 1. in all files, if a pod has since started on another mount;
 2. in each file that another client has since changed, except that a complete rewrite still fills an empty file.
 
-The second rule covers what the first cannot see: pods that were already running, a start elsewhere whose record a later
-start on this mount has overwritten, keys that can only append and so record nothing, and nodes whose clocks differ.
+The second rule covers the cases that the first misses:
+
+- The other pod was already running.
+- A pod has started elsewhere, but a later start on this mount has overwritten the attribute.
+- The other pod's access key can only append, and so cannot set the attribute.
+- The clocks of the nodes differ.
+
 Pods of the same mount need no rule. They see each other's unstored changes, as on a local disk, and one that writes to
 such a file takes them over.
 
-A sender of saved changes holds the directory's lock, so no pod starts between its check and its commits. A running
-mount only checks before each retry. Neither is fenced, and a commit that was already sent is not recalled.
+A start is recorded under a shared lock on the volume's directory. The process that sends the changes of an ended mount
+(dfs.mount.unsent) locks it exclusively, so no pod starts between its check and its commits. A running mount only checks
+before each retry. In both cases the masters do not enforce the check, so a commit that was already sent still applies.
 
 This module records and reads the starts. dfs.mount.commit applies the rules.
 """
 
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Final
 
 from dfs.client import DfsClient
@@ -45,14 +51,15 @@ def record_start(client: DfsClient, path: str, mount_id: bytes) -> None:
     if not rights & KeyRights.WRITE:
         return
     try:
-        with suppress(ReadOnly), client.lock(path, shared=True, timeout_s=WAIT_S):  # no pod writes to a snapshot
+        # `ReadOnly` means that the volume is a snapshot. No pod writes to that, so there is nothing to record.
+        with suppress(ReadOnly), client.lock(path, shared=True, timeout_s=WAIT_S):
             client.setxattr(path, MOUNT_XATTR, b"%s %d" % (mount_id, time.time_ns()))
     except FileLocked:
         raise Conflict("the volume is locked, probably while the changes of an earlier pod are stored") from None
 
 
 def last_start_ns(client: MountClient, task: Task, saved: SavedState) -> int:
-    """Return when the last pod has started, or 0 if that was on this mount."""
+    """Return when the last pod has started, or 0 if that was on this mount or the volume is gone."""
     with suppress(*GONE):
         return _foreign_start_ns(client.xattrs(task.path), saved)
     return 0
@@ -61,17 +68,13 @@ def last_start_ns(client: MountClient, task: Task, saved: SavedState) -> int:
 @contextmanager
 def delaying_pods(task: Task, saved: SavedState) -> Iterator[Pods]:
     """Keep pods from starting while the saved changes of a mount are sent. All pods of that mount have left."""
-    with DfsClient(task.access, timeout_s=task.options.timeout_s) as client:
-        if not client.exists(task.path):
-            yield _departed_pods(start_ns=0)
-            return
-        with client.lock(task.path, timeout_s=WAIT_S):
+    with DfsClient(task.access, timeout_s=task.options.timeout_s) as client, ExitStack() as locked:
+        start_ns = 0
+        if client.exists(task.path):  # the volume may have been deleted
+            locked.enter_context(client.lock(task.path, timeout_s=WAIT_S))
             status = client.stat(task.path, with_xattrs=True)
-            yield _departed_pods(_foreign_start_ns(status.xattrs, saved))
-
-
-def _departed_pods(start_ns: int) -> Pods:
-    return Pods(has_left=lambda _written_ns: True, last_start_ns=lambda: start_ns)
+            start_ns = _foreign_start_ns(status.xattrs, saved)
+        yield Pods(has_left=lambda _written_ns: True, last_start_ns=lambda: start_ns)
 
 
 def _foreign_start_ns(xattrs: Iterable[tuple[str, bytes]], saved: SavedState) -> int:

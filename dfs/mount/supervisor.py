@@ -53,7 +53,7 @@ log = get_logger(__name__)
 
 @dataclass(slots=True)
 class Held:
-    """What the supervisor holds for its daemons, and so outlives each of them."""
+    """What the supervisor holds for its daemons, and so outlives each of them. Each gets a copy when it is forked."""
 
     memory: int  # the descriptor of the handover state
     device: int = NO_DESCRIPTOR  # that of /dev/fuse, once the first daemon has mounted
@@ -62,12 +62,13 @@ class Held:
     is_ending: bool = False  # the next daemon only commits dirty data and unmounts
     is_hosted: bool = False  # other processes hold the descriptors too, so a stop does not unmount (dfs.mount.hosted)
     channel: socket.socket | None = None  # from the first daemon to the supervisor
-    # The ID of the unanswered request of `dfs umount --force`, or 0, in memory that is shared with the daemons.
+    # The ID of the unanswered request of `dfs umount --force`, or 0. A daemon writes it to this anonymous shared memory
+    # and exits. The supervisor replies once it has tried to save the unsent changes (`close_device`).
     abort_request: mmap.mmap = field(default_factory=lambda: mmap.mmap(NO_DESCRIPTOR, _REQUEST_ID_SIZE))
 
     @property
     def is_first(self) -> bool:
-        """Whether this is the first daemon, which has to mount."""
+        """In a daemon, whether it is the first, which has to mount. In the supervisor, whether none has mounted."""
         return self.device < 0
 
     def defer_abort(self, unique: int) -> None:
@@ -100,10 +101,10 @@ class Supervisor:
         self._serve = serve
         self._command = command
         self._held = held
-        self._daemon_pid = 0
+        self._daemon_pid = 0  # 0 between two daemons
         self._hanging: list[int] = []  # PIDs of dead daemons that still have a thread
-        self._is_restarting = False
-        self._can_exec = False  # the trial run succeeded, so the restart executes the installed version
+        self._is_restarting = False  # `_restart` has killed the daemon, so its death is not a crash
+        self._can_exec = False  # with `_is_restarting`: the trial run succeeded, so execute the installed version
 
     def run(self, leave: Callable[[], None] = lambda: None, mounted: Callable[[], None] = lambda: None) -> int:
         """Supervise until the unmount and return the exit status. In a forked daemon, return 0 when it finishes.
@@ -119,7 +120,7 @@ class Supervisor:
             started_s = time.monotonic()
             signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)  # until each process has its own handlers
             self._daemon_pid = os.fork()
-            if self._daemon_pid == 0:
+            if self._daemon_pid == 0:  # in the new daemon
                 receiver.close()
                 self._run_daemon(original_handlers)
                 return 0
@@ -131,7 +132,7 @@ class Supervisor:
                     mounted()
 
             status = self._wait_for_daemon()
-            if status in (0, UNSENT_STATUS) or self._held.is_first:
+            if status in (0, UNSENT_STATUS) or self._held.is_first:  # it has ended on purpose, or has failed to mount
                 return _shell_status(status)
             if self._is_restarting:
                 self._exec_installed()
@@ -180,14 +181,14 @@ class Supervisor:
             time.sleep(1 / REAP_POLLS_PER_S)
         self._hanging.append(self._daemon_pid)
         log.warning("mount_server_hangs", pid=self._daemon_pid)
-        *_, exit_code = _stat_fields(self._daemon_pid)
+        *_, exit_code = _stat_fields(self._daemon_pid)  # /proc has it in the form of wait(2)
         return int(exit_code)
 
     def _recover_from_crash(self, status: int, uptime_s: float) -> bool:
         """Count a crash and back off. Return False if no further daemon is to be started."""
         held = self._held
         was_killed = status < 0
-        if was_killed and uptime_s >= UPTIME_MIN_S:
+        if was_killed and uptime_s >= UPTIME_MIN_S:  # as by the OOM killer, which is no sign of a crash loop
             held.crash_count = 0
         held.crash_count += 1
         if not held.can_resend or held.crash_count > CRASHES_MAX:
@@ -222,7 +223,7 @@ class Supervisor:
         self._can_exec = not failure
         if failure:
             log.error("mount_not_upgraded", reason=failure)
-        os.kill(self._daemon_pid, signal.SIGKILL)  # the handover state is valid at every moment
+        os.kill(self._daemon_pid, signal.SIGKILL)  # safe, because the handover state is valid at every moment
 
     def _run_trial(self) -> str:
         """Check that the installed version could take over. Return its error message, or "" if it could."""

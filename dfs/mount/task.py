@@ -14,7 +14,8 @@ from dfs.client import ClusterAccess
 from dfs.mount.options import MountOptions
 from dfs.mount.supervisor import NO_DESCRIPTOR, Held
 
-# Only the first daemon needs these. A release that does not know one would refuse to take over after a downgrade.
+# These options are left out of the text. Only the first daemon needs them, and a release that does not know one would
+# refuse to take over after a downgrade.
 _NOT_HANDED_OVER: Final = ("follows_symlinks", "is_remount", "selinux", "key_file", "is_hard")
 
 
@@ -57,7 +58,7 @@ class Task(NamedTuple):
             log_file=None if fields["log"] is None else Path(fields["log"]),
             key_id=bytes.fromhex(fields["access"].get("key_id", "")),
         )
-        held = Held(**fields["held"], can_resend=True)  # otherwise the mount would not have been handed over
+        held = Held(**fields["held"], can_resend=True)  # a running mount is handed over only if the kernel can resend
         return task, held
 
 
@@ -65,7 +66,7 @@ def _encode_access(access: ClusterAccess, key_id: bytes) -> dict[str, object]:
     fields: dict[str, object] = {
         "cluster": access.cluster,
         "masters": access.masters,
-        "old_clients": access.old_clients,
+        "old_clients": access.old_clients,  # this release ignores it
         "encrypt": access.encrypt,
         "proxy": access.proxy,
     }

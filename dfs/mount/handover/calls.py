@@ -7,6 +7,12 @@ A successor runs an unfinished operation again from the start: a request that th
 in flight. A call that repeats a recorded one gets the recorded reply. If there is none, the recorded call is resent
 under its original call ID, for which the masters return the original reply. A daemon also replays its own calls in this
 way, after a commit whose outcome is unknown.
+
+For example, a daemon dies after it has sent the `Rename` of a RENAME request. The successor handles the request again,
+and builds a `Rename` with a new call ID. The journal sends the recorded message in its place, so the program gets the
+success of the first rename instead of ENOENT.
+
+A *deferred* call is one that write-back has queued and answered locally (dfs.mount.write_back).
 """
 
 import threading
@@ -27,12 +33,12 @@ from dfs.runtime.clock import Deadline
 from dfs.runtime.log import get_logger
 
 # Record kinds
-CALL: Final = 1  # key: the operation; extra: the type code
-REPLY: Final = 2  # key: the slot of the call; extra: the type code, and RESENT
-BEGUN: Final = 13  # key: the operation; extra: how many daemons have started it
+CALL: Final = 1  # key: the operation; extra: the message's type code; body: the message, with its call ID
+REPLY: Final = 2  # key: the slot of the call; extra: the type code, and RESENT; body: the reply
+BEGUN: Final = 13  # key: the operation; extra: how many daemons had started it before the one that wrote this
 DEFERRED: Final = 24  # a call and its local reply; key: the operation; extra: its index in the write-back queue
 
-COMMIT: Final = 1 << 63  # in the key of an operation: it is a commit, not a FUSE request
+COMMIT: Final = 1 << 63  # in the key of an operation: it is a commit; other keys are the IDs of FUSE requests
 RESENT: Final = 1 << 32  # in a REPLY: this error answered a resend, so an earlier attempt may have been applied
 
 _PATH_FIELDS: Final = ("path", "source", "target")
@@ -55,14 +61,18 @@ class _Call:
 
 
 class _Operation:
-    """One attempt at an operation, as a context in which the calls of a thread are recorded."""
+    """One attempt at an operation, as a context in which the calls of a thread are recorded.
+
+    A first attempt only adds calls to `sent`. A replay starts with the recorded calls in `pending`, and moves each to
+    `sent` when it repeats it.
+    """
 
     __slots__ = ("_is_resent", "_journal", "_outer", "is_replayed", "key", "pending", "sent", "slots")
 
     def __init__(self, journal: CallJournal, key: int, *, is_resent: bool) -> None:
         self._journal = journal
         self.key = key
-        self._is_resent = is_resent
+        self._is_resent = is_resent  # it is a FUSE request that the kernel has resent to this daemon
         self._outer: _Operation | None = None  # the operation in which this one is nested
         self.is_replayed = False  # the last call got its reply in an earlier attempt
         self.pending: list[_Call] = []  # the calls of earlier attempts that this one has not repeated yet
@@ -115,13 +125,13 @@ class _PerThread(threading.local):
 
 
 def _signature(message: m.Message) -> tuple[object, ...]:
-    """Return what identifies a call within one operation.
+    """Return what identifies a call within one operation. A call repeats a recorded one that has the same signature.
 
     Paths are left out, because the same file may have been addressed by another path before a rename or an upgrade.
     """
-    # A merged write starts at the same offset as its first region, and differs only in its length.
+    # One write of several merged regions has the same offset as a write of the first alone, but another length.
     length = sum(extent.length for extent in message.extents) if isinstance(message, m.WriteRange) else 0
-    # An earlier release renames a file to itself to seal its tail, which must not pass for a real rename.
+    # An earlier release renames a file to itself to seal its appended records. That must not match a real rename.
     is_seal = isinstance(message, m.Rename) and message.source == message.target
     fields = [getattr(message, name, None) for name in _MATCHED_FIELDS]
     return type(message), length, is_seal, *fields
@@ -130,8 +140,9 @@ def _signature(message: m.Message) -> tuple[object, ...]:
 def _updated_for_retry(sent: m.Message, wanted: m.Message) -> m.Message:
     """Return an unanswered call of a commit with the attributes that its retry wants.
 
-    A chmod that has returned an error must not take effect with the retry, which may follow other clients' changes.
-    For the same reason, the call no longer accepts a later revision.
+    `sent` is the recorded call, whose call ID is kept, and `wanted` is what the retry would send. For example, `sent`
+    carried the mode of a chmod, which then returned an error. That mode must not take effect with the retry, which may
+    follow other clients' changes. For the same reason, the call no longer applies to a later revision than it names.
     """
     if isinstance(sent, m.CommitFile | m.Truncate | m.WriteRange):
         sent = msgspec.structs.replace(sent, accepts_later=False)
@@ -194,7 +205,8 @@ class CallJournal(Interceptor):
     def recording(self, key: int, *, is_resent: bool = False) -> AbstractContextManager[int]:
         """Record this thread's calls for the operation `key` until the block ends.
 
-        With `is_resent`, yield how many earlier daemons started the operation.
+        `is_resent` is for a FUSE request that the kernel has resent. The block then gets the number of earlier daemons
+        that started the request, and otherwise 0.
         """
         return _Operation(self, key, is_resent=is_resent)
 
@@ -238,7 +250,7 @@ class CallJournal(Interceptor):
         if operation.key & COMMIT and is_unanswered:
             self._pending[operation.key] = operation.sent + operation.pending
         elif operation.slots:
-            self._records.drop(reversed(operation.slots))  # replies first: a call without one is merely resent
+            self._records.drop(reversed(operation.slots))  # replies first: if the daemon dies, the call is resent
 
     def forget(self, keys: Iterable[int]) -> None:
         """Drop the records of operations that will not be replayed."""
@@ -254,7 +266,8 @@ class CallJournal(Interceptor):
     def is_unanswered(self) -> bool:
         """Whether the current operation, which has failed, does not know the outcome of one of its calls.
 
-        That includes a recorded call that its replay has not reached, unless the masters refused an earlier step.
+        That is so if a call has no reply. It is also so if a replay has failed before it has repeated all recorded
+        calls, unless it has failed because the masters refused a call.
         """
         operation = self._local.operation
         if operation is None:
@@ -320,7 +333,11 @@ class CallJournal(Interceptor):
     # --- calls to the masters -------------------------------------------------------------------------------
 
     def wrap_send(self, send: Send) -> Send:
-        """Return a version of `send` that records new calls and replays recorded ones."""
+        """Return a version of `send` that records new calls and replays recorded ones.
+
+        `send` gets a message that has its call ID. It returns the reply, which may be an `ErrorReply`, and whether an
+        earlier transmission may have been applied.
+        """
 
         def journaled(message: m.Message, deadline: Deadline) -> tuple[m.Message, bool]:
             operation = self._local.operation
@@ -335,7 +352,7 @@ class CallJournal(Interceptor):
             try:
                 return self._send(send, operation, call, deadline)
             except DfsError as error:
-                if not error.may_have_happened:
+                if not error.may_have_happened:  # no master has applied it, so there is nothing to replay
                     self._records.drop(operation.remove(call))
                 raise
 
@@ -350,14 +367,16 @@ class CallJournal(Interceptor):
                 log.info("mount_call_again", call=type(message).__name__)
                 if operation.key & COMMIT:
                     call.message = _updated_for_retry(call.message, message)
+                # This sends the recorded `call.message` with the original call ID. The new ID in `message` is unused.
                 reply, _ = self._send(send, operation, call, deadline, is_resent=True)
                 was_resent = True
             else:
                 reply = call.reply
                 was_resent = call.was_resent
             has_failed_elsewhere = isinstance(reply, m.ErrorReply) and _paths(call.message) != _paths(message)
-            if not has_failed_elsewhere:  # a failure at another path says nothing about this one
+            if not has_failed_elsewhere:
                 return reply, was_resent
+            # The error is about another path, such as the file's name before a rename. Try the next recorded call.
         return None
 
     def _send(

@@ -1,7 +1,8 @@
 """The journal of an open file's uncommitted changes, and its replay by the next daemon.
 
-A file with changes has one STATE record, which describes its base revision, and a record for each write, append and
-truncation since then. When they grow much larger than the dirty data, one WHOLE record replaces them.
+A file with changes has one STATE record, which describes its *base*: the committed revision to which the changes apply.
+Each write, append and truncation since then has a record too. When these grow much larger than the dirty data, one
+WHOLE record replaces them. All records have sequence numbers, which give their order.
 
 A commit adds a SENDING record, which separates the changes that it sends from later ones. If it succeeds, a new STATE
 record marks those changes as committed in one step, so a daemon that dies while it drops them leaves nothing to be
@@ -25,7 +26,7 @@ CHANGE_KINDS: Final = (WRITTEN, CUT, WHOLE, APPENDED, SENDING)
 RUN_SIZE: Final = 64 * 1024  # spare bytes in a record, so that small sequential writes can extend it
 WASTE_MAX: Final = 4 * 1024 * 1024  # a file's records are compacted beyond this plus twice its dirty bytes
 _KEEPS_BASE: Final = b"+"  # the body of a CUT record that removed no byte of the base
-_NO_RUN: Final = -1
+_NO_RUN: Final = -1  # as `_run_end`: the last record is not a write that can be extended
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode_state: Final = msgspec.msgpack.Decoder(FileState).decode
@@ -35,9 +36,9 @@ class RecoveredFile(NamedTuple):
     """An open file as the previous daemon left it. See `dfs.mount.buffers.layers`."""
 
     state: FileState
-    frozen: DirtyRanges | None  # the ranges that were being committed
-    dirty: DirtyRanges  # the later ones
-    appended: bytes
+    frozen: DirtyRanges | None  # the changes that a commit was sending, if there was one
+    dirty: DirtyRanges  # the later changes, which apply on top of `frozen`
+    appended: bytes  # the data of O_APPEND writes, for which the masters choose the offset
     replayed_size: int  # bytes of `appended` that were being committed
     records: list[Record]  # for `FileJournal.resume`
 
@@ -82,7 +83,7 @@ class FileJournal:
     def save_state(self) -> None:
         """Record the file's state. This must precede its first change."""
         old_slot = self._state_slot
-        if old_slot is None and not self._commit_sequence:
+        if old_slot is None and not self._commit_sequence:  # the journal starts here, so no older record counts
             self._committed_below = self._records.next_sequence()
         self._state_slot = self._records.put(STATE, self._node, self._committed_below, _encode(self._get_state()))
         if old_slot is not None:
@@ -96,7 +97,7 @@ class FileJournal:
     # --- changes --------------------------------------------------------------------------------------------
 
     def write(self, offset: int, data: Buffer, changes: DirtyRanges) -> None:
-        """Record a write that has already been applied to `changes`."""
+        """Record a write. `changes` are the file's dirty ranges, which already include it."""
         is_sequential = offset == self._run_end
         if is_sequential and self._records.extend(self._change_slots[-1], data):
             self._changes_size += len(data)
@@ -110,7 +111,7 @@ class FileJournal:
             self.replace(changes)
 
     def truncate(self, size: int, *, keeps_base: bool = False) -> None:
-        """Record a truncation. With `keeps_base`, it must not shorten a base that grows before the replay."""
+        """Record a truncation. `keeps_base` means that it removes no byte of the base; see `_replay_truncation`."""
         self._add(CUT, size, _KEEPS_BASE if keeps_base else b"")
 
     def append(self, request: int, data: Buffer) -> None:
@@ -159,10 +160,11 @@ class FileJournal:
         return self._commit_sequence | COMMIT
 
     def abort_commit(self, changes: DirtyRanges | None = None) -> None:
-        """Record that the commit failed. `changes` are its ranges, merged with the later ones."""
+        """Record that the commit failed. `changes` are its ranges merged with the later ones, or None for appends."""
         if not self._commit_sequence:
             return
-        if changes is not None and self._has_whole:  # that record would hide the failed commit's changes
+        if changes is not None and self._has_whole:
+            # Without the SENDING record before it, that WHOLE record would replace the failed commit's changes too.
             self.replace(changes)
             self._records.drop(self._commit_slots)
         else:
@@ -176,8 +178,8 @@ class FileJournal:
     def end_commit(self, *, keeps_appends: bool = False) -> None:
         """Record that the commit succeeded.
 
-        With `keeps_appends`, its records stay until the next such commit, so that a successor recognizes a resent
-        WRITE.
+        With `keeps_appends`, its records stay until the next such commit. They have the IDs of the WRITE requests, so
+        a successor does not append the data again if the kernel resends one of them.
         """
         self._committed_below = max(self._commit_sequence, self._committed_below)
         self.save_state()
@@ -210,7 +212,7 @@ def recover_files(records: Records, states: Iterable[Record], changes: Iterable[
     uncommitted: defaultdict[int, list[Record]] = defaultdict(list)
     for change in sorted(changes, key=attrgetter("number")):
         state = state_by_node.get(change.key)
-        is_committed = state is None or change.number < state.extra
+        is_committed = state is None or change.number < state.extra  # see `_committed_below`
         if is_committed:
             records.drop([change.slot])
         else:
@@ -237,7 +239,7 @@ def _replay(state_record: Record, changes: list[Record]) -> RecoveredFile:
             _replay_truncation(dirty, record.extra, keeps_base=bool(record.body))
         elif record.kind == APPENDED:
             appended += record.body
-        else:
+        else:  # WHOLE, which replaces the earlier changes
             appended.clear()
             base_size = state.status.size if frozen is None else frozen.size
             dirty = _read_whole(record, base_size)
@@ -252,10 +254,14 @@ def _replay(state_record: Record, changes: list[Record]) -> RecoveredFile:
 
 
 def _replay_truncation(dirty: DirtyRanges, size: int, *, keeps_base: bool) -> None:
-    if keeps_base and size < dirty.kept:
-        # The base has grown since the truncation. Cut only the written data, as if the base still ended there.
+    """Apply a truncation, without removing what another client has since added to the base.
+
+    For example, a program extends a file from 100 bytes to 300, and truncates it to 200. If the base has 500 bytes at
+    the time of the replay, only the program's own data is cut.
+    """
+    if keeps_base and size < dirty.kept:  # `kept` bytes of the base are visible
         base_size = dirty.base_size
-        dirty.rebase(size)
+        dirty.rebase(size)  # as if the base ended there
         dirty.truncate(size)
         dirty.rebase(base_size)
     else:
@@ -283,8 +289,8 @@ def _read_whole(record: Record, base_size: int) -> DirtyRanges:
     kept, size, spans, *optional = msgspec.msgpack.decode(record.body[:index_size])
     recorded_base_size = optional[0] if optional else base_size  # earlier releases did not record it
     changes = DirtyRanges(recorded_base_size)
-    changes.truncate(kept)
-    changes.truncate(size)
+    changes.truncate(kept)  # hides the rest of the base
+    changes.truncate(size)  # extends the file with zeros
     position = index_size
     for start, length in spans:
         changes.write(start, record.body[position : position + length])

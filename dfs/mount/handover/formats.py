@@ -2,7 +2,7 @@
 
 From these records a daemon restores the nodes, open handles, lock owners and dirty data of its predecessor. Besides its
 kind and its body, a record has two numbers, `key` and `extra` (dfs.mount.handover.records). The structs are encoded as
-MessagePack arrays.
+MessagePack arrays. Most of them mirror an object of another module, which their docstring names.
 
 All of this is a compatibility surface: a running mount is upgraded by handing the records to a daemon of a later
 release. Fields may only be appended, and unused ones keep their positions.
@@ -32,14 +32,14 @@ NODE: Final = 4  # key: the node ID; extra: the kernel's lookup count; body: `No
 HANDLE: Final = 5  # key: the handle; extra: the request that opened it; body: `HandleNote`
 ABSENT: Final = 15  # a long-lived negative dentry; key: the directory's node ID; body: the name
 
-# Requests that failed with ESTALE, which the kernel retries. The key is the calling thread.
+# Requests that failed with ESTALE, which the kernel retries (dfs.mount.handlers.stale_retries). The key is the thread.
 REFUSAL: Final = 17  # extra: the request that ended its retry; body: the request that failed
 STALE_PATH: Final = 33  # the path was stale; extra: the node ID; body: the name
 
 # The journal of an open file (dfs.mount.handover.file_journal). The key is the node ID.
 STATE: Final = 6  # extra: changes with a lower sequence number are committed; body: `FileState`
 WRITTEN: Final = 7  # extra: the offset; body: the data
-CUT: Final = 8  # a truncation; extra: the new size; it has a body if it removed no byte of the base
+CUT: Final = 8  # a truncation; extra: the new size; it has a body if it removed no committed byte
 WHOLE: Final = 9  # all dirty ranges, which replace the earlier changes; extra: the size of the index before the data
 APPENDED: Final = 10  # extra: the request; body: the data
 SENDING: Final = 11  # extra: changes with a lower sequence number are being committed
@@ -48,7 +48,7 @@ SENDING: Final = 11  # extra: changes with a lower sequence number are being com
 ABANDONED_FILE: Final = 31  # key: its inode; extra: the request that has reported it
 WAITING_COPY: Final = 32  # data that neither the trash nor the local disk has taken (dfs.mount.commit.copies)
 
-# File locks
+# File locks (dfs.mount.remote.delegations)
 LOCKS: Final = 14  # body: the mount's lock holder ID
 LOCK_OWNER: Final = 16  # key: the handle through which the owner has locked; body: `LockOwnerNote`
 DELEGATION: Final = 18  # key: its number; body: `DelegationNote`
@@ -75,7 +75,7 @@ class MountNote(msgspec.Struct, array_like=True):
     has_inodes: bool = False  # always written as true, for release 0.7.0, which otherwise addresses files by path
     owners: OwnerMap | None = None  # for a mount with an access key
     is_append_only: bool = False  # the access key has the write right nowhere
-    is_hard: bool = False
+    is_hard: bool = False  # calls wait through an outage instead of timing out
     grants: tuple[KeyGrant, ...] = ()  # of the access key; release 0.7.0 recorded none
 
 
@@ -112,7 +112,7 @@ class HandleNote(msgspec.Struct, array_like=True):
     number: int = -1
     names: tuple[str, ...] = ()
     writers: tuple[int, ...] | None = None  # as in `FileState`, at the time of the open
-    is_stale: bool = False  # a restore has lost the revision that it used
+    is_stale: bool = False  # a restore from a backup has lost the revision that it used
 
 
 class LockOwnerNote(msgspec.Struct, array_like=True):
@@ -133,7 +133,7 @@ class DelegationNote(msgspec.Struct, array_like=True):
     unlocks: tuple[FileLock, ...] = ()  # since then
     has_dirty_data: bool = False  # data that was written under a lock may have outlived the last unlock
     sessions: tuple[int, ...] = ()  # of the processes that have locked; earlier releases did not record them
-    has_double_tokens: bool = False  # always written as true, for release 0.7.0
+    has_double_tokens: bool = False  # always true; release 0.7.0 otherwise puts only one ID in a fencing token
 
 
 class HeldLocksNote(msgspec.Struct, array_like=True):
@@ -146,28 +146,32 @@ class HeldLocksNote(msgspec.Struct, array_like=True):
 
 
 class FileState(msgspec.Struct, array_like=True):
-    """An open file; see dfs.mount.commit.handover_record. `is_deleted`, `located` and `pack` are unused."""
+    """An open file, apart from its changes. dfs.mount.commit.handover_record converts it.
 
-    status: FileStatus
-    new: NewAttributes
-    mtime_us: int
-    is_deleted: bool = False
-    located: bytes = b""
-    record: tuple[bytes, int] | None = None
-    tried_size: int = 0
-    emptied: Layout | None = None
-    is_cut_refused: bool = False
-    mtime_rest_ns: int = 0
-    pack: tuple[int, int] | None = None
-    is_late: bool = False
-    is_guarded: bool = False
-    writers: tuple[int, ...] | None = None  # their sessions; earlier releases did not record them
-    tail_serial: int = 0
+    "History" marks a copy of a field of `dfs.mount.commit.history.History`, which explains it. At most one of `is_late`
+    and `has_failed` is set; they encode the phase of the commit (dfs.mount.commit.machine).
+    """
+
+    status: FileStatus  # of the committed revision to which the changes apply
+    new: NewAttributes  # the attributes that are yet to be committed
+    mtime_us: int  # of the last change
+    is_deleted: bool = False  # unused
+    located: bytes = b""  # unused
+    record: tuple[bytes, int] | None = None  # the appender's identity and the sequence number of the append in flight
+    tried_size: int = 0  # History
+    emptied: Layout | None = None  # History
+    is_cut_refused: bool = False  # History
+    mtime_rest_ns: int = 0  # the nanoseconds that `mtime_us` lacks
+    pack: tuple[int, int] | None = None  # unused
+    is_late: bool = False  # `Phase.LATE`
+    is_guarded: bool = False  # History
+    writers: tuple[int, ...] | None = None  # the sessions of the writing processes; None from earlier releases
+    tail_serial: int = 0  # of the tail (the chunk that takes appends) which has received the last append
     uncertain: tuple[int, int] | None = None  # the revision before an append whose outcome the masters cannot tell
     clears_set_ids: bool = False  # the writes must not be stored while the file is setuid or setgid
-    empty_version: int = 0
-    is_uncertain: bool = True  # earlier releases did not record it
-    has_failed: bool = False
+    empty_version: int = 0  # History, as `empty_revision`
+    is_uncertain: bool = True  # History; earlier releases did not record it
+    has_failed: bool = False  # `Phase.FAILED`
     own_version: int = 0  # the last revision of a rewrite, which began when the writers created or emptied the file
-    is_overtaken: bool = False
-    truncated: Layout | None = None
+    is_overtaken: bool = False  # History
+    truncated: Layout | None = None  # History

@@ -21,13 +21,16 @@ from dfs.runtime.log import get_logger
 _BLOCK_SIZE: Final = 4096  # of the local file system
 _STAT_BLOCK_SIZE: Final = 512  # the unit of `st_blocks`
 _PARTIAL: Final = ".partial"  # the suffix of a copy that is being written
-_lock: Final = threading.Lock()  # a copy counts towards the limit before the next one starts
+_lock: Final = threading.Lock()  # one copy at a time, so that `_require_room` counts all earlier ones
 
 log = get_logger(__name__)
 
 
 def save_local_copy(path: str, ranges: DirtyRanges) -> bool:
-    """Store what the trash would have at `path` in a sparse file, and log its name. Return whether it is durable."""
+    """Write uncommitted changes to a sparse file, and log its name. Return whether it is durable.
+
+    `path` is the cluster path that the copy would have had in the trash. The file is named after its last component.
+    """
     try:
         name = paths.to_local(paths.basename(path))
         with _lock:
@@ -44,8 +47,8 @@ def _create(directory: Path, name: str, ranges: DirtyRanges) -> Path:
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     padding = 2 * _BLOCK_SIZE * len(ranges.runs())  # each end of a run may take a whole block
     _require_room(directory, ranges.written + padding)
-    fd, draft = tempfile.mkstemp(suffix=_PARTIAL, prefix="", dir=directory)
-    file = Path(draft)
+    fd, partial_name = tempfile.mkstemp(suffix=_PARTIAL, prefix="", dir=directory)
+    file = Path(partial_name)
     try:
         _write(fd, ranges)
         file = file.rename(directory / f"{file.stem}-{name}")

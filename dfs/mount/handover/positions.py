@@ -1,5 +1,7 @@
 """Directory offsets, and the handover records that map them back to names.
 
+READDIR gives each entry an offset, which the kernel passes back to continue the listing, as does seekdir(3).
+
 A listing is in name order, and an entry's offset is a hash of its name. It means "continue after this name" in every
 handle, in every daemon and in every state of the directory. The name may have been removed by the time the offset is
 used, so the names of recent READDIR replies are recorded. The hash and the record are a compatibility surface.
@@ -52,7 +54,7 @@ class Positions:
         for record in handover.latest(REPLY):
             handle = record.extra
             self._pin(handle, record.slot, bytes(record.body))
-            if handle == _UNPINNED:
+            if handle == _UNPINNED:  # no handle has this number, so the record was pinned only to be unpinned here
                 self._unpin(handle)
 
     def record(self, handle: int, offsets: Sequence[int], names: Sequence[bytes]) -> None:

@@ -85,7 +85,8 @@ def load_memory(file: BinaryIO) -> int:
         body_size = 0 if kind == FREE else length
         os.pwritev(fd, [header, file.read(body_size)], slot)
         slot += _size_of(size_class)
-    os.ftruncate(fd, max(os.fstat(fd).st_size, slot + _BODY_AT))  # the limit may have been higher when they were saved
+    # Make room for the empty header after the last slot: `ulimit -v` may have been higher when the slots were saved.
+    os.ftruncate(fd, max(os.fstat(fd).st_size, slot + _BODY_AT))
     return fd
 
 
@@ -95,7 +96,7 @@ class Records:
     def __init__(self, fd: int) -> None:
         self._map = mmap.mmap(fd, 0)
         self._view = memoryview(self._map)
-        self._words = self._view.cast("Q")
+        self._words = self._view.cast("Q")  # for updating a header field by a single store
         self._lock = threading.Lock()
         self._free: list[list[int]] = [[] for _ in range(SIZE_CLASSES)]  # slots, by size class
         self._spare: dict[int, int] = {}  # by free large slot: its bytes that are still resident
@@ -141,7 +142,7 @@ class Records:
                 if end + _BODY_AT > len(self._map):  # an empty header must follow the last slot
                     raise MemoryError("the mount's handover state is full; if `ulimit -v` is set, raise it")
                 self._end = end
-                self._map[slot + _SIZE_CLASS_AT] = size_class  # before any later slot is used
+                self._map[slot + _SIZE_CLASS_AT] = size_class  # under the lock: 0 would hide later slots from `_scan`
         if length:
             start = slot + _BODY_AT
             self._map[start : start + length] = body

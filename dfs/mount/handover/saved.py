@@ -29,10 +29,13 @@ from dfs.system.files import sync_directory
 
 # The files in the directory of a saved state
 STATE: Final = "state"
-DRAFT: Final = "state.tmp"  # a failed write leaves it empty, to show that there are unsaved changes
+DRAFT: Final = "state.tmp"  # becomes `STATE` when complete; a failed write leaves it empty, as a sign of unsaved data
 REPORT: Final = "not-applied.log"  # lists the changes that went to the trash; it stays until the user removes it
-OUTDATED: Final = "outdated"  # exists while some of the saved changes may have been stored already
-MOUNTED: Final = "mounted"  # exists while a hosted mount needs its descriptors; a pod that leaves sets its mtime
+# Exists from the start of an attempt to send the changes until the state is saved again. The cluster may then have some
+# of the changes in `STATE` already, and they must not be applied twice.
+OUTDATED: Final = "outdated"
+# Exists while a hosted mount is running, or has changes that are only in memory. Its mtime is when a pod last left.
+MOUNTED: Final = "mounted"
 
 
 def saved_directories() -> list[Path]:
@@ -225,7 +228,7 @@ class SavedState:
         self.set_outdated(is_outdated=False)
 
     def remove(self) -> None:
-        """Remove the state and, unless it has a report, the directory."""
+        """Remove the state and the directory. If that has a `REPORT`, it is not empty and stays."""
         self.clear()
         self.set_mounted(is_mounted=False)
         with suppress(OSError):

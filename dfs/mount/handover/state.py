@@ -67,20 +67,25 @@ _decode_delegation: Final = msgspec.msgpack.Decoder(DelegationNote).decode
 
 
 class HandoverState:
-    """The handover state. Thread-safe. Recovered records are read during startup, and most kinds only once."""
+    """Typed access to the records of one mount. Thread-safe.
+
+    The *recovered* records are those that earlier daemons have left. They are read during startup. Most methods that
+    return them also forget them, so a second call returns nothing.
+    """
 
     def __init__(self, fd: int | None = None, *, is_outdated: bool = False, is_unmounted: bool = False) -> None:
         """`fd` is the shared memory that the supervisor holds. Without it, the state ends with this process.
 
-        `is_outdated` means that it is a copy, and that a later daemon may have stored some of its changes.
-        `is_unmounted` means that this daemon only sends the changes that are left after an unmount.
+        The two flags are only kept here for other modules. `is_unmounted` means that this daemon only sends the
+        changes that are left after an unmount (dfs.mount.unsent). `is_outdated` is set only with it: the memory was
+        loaded from a copy on disk, and another daemon may have stored some of the changes after that copy was made.
         """
         self.is_outdated = is_outdated
         self.is_unmounted = is_unmounted
         memory = make_memory() if fd is None else fd
         self.records = Records(memory)
         if fd is None:
-            os.close(memory)
+            os.close(memory)  # the mapping keeps the memory
 
         found = sorted(self.records.found, key=attrgetter("number"))
         self.records.found = []
@@ -90,7 +95,7 @@ class HandoverState:
 
         queue_end = max((record.extra for record in self._found[QUEUE_END]), default=0)
         self.calls = CallJournal(self.records, found, queue_end)
-        self.appended = {record.extra for record in self._found[APPENDED]}  # WRITE requests that were applied
+        self.appended = {record.extra for record in self._found[APPENDED]}  # IDs of WRITEs that must not be repeated
         self._lock_holder = b""
         self._lock_holder_slot = self._found[LOCKS][-1].slot if self._found[LOCKS] else None
         self._owed_unlocks_slot: int | None = None
@@ -138,7 +143,7 @@ class HandoverState:
         return current
 
     def cluster_identity(self) -> ClusterIdentity:
-        """Return the identity of the mounted cluster, which records itself once it is known. Call this once."""
+        """Return the cluster's identity. If it is not known yet, it is recorded once it is learned. Call this once."""
         record = self._single(CLUSTER_IDENTITY)
         known = 0 if record is None else record.extra
         return ClusterIdentity(known, partial(self.records.put, CLUSTER_IDENTITY, _NO_KEY))
@@ -240,7 +245,7 @@ class HandoverState:
         return ((record, int.from_bytes(record.body, "little")) for record in self.latest(REFUSAL))
 
     def save_refusal(self, thread: int, request: int, ended_by: int) -> int:
-        """Record that a request fails with ESTALE."""
+        """Record that a request fails with ESTALE. `ended_by` is explained in dfs.mount.handlers.stale_retries."""
         return self.records.put(REFUSAL, thread, ended_by, request.to_bytes(_REQUEST_ID_SIZE, "little"))
 
     def stale_paths(self) -> Iterator[tuple[Record, str]]:
@@ -262,7 +267,7 @@ class HandoverState:
         return ((record, _decode_handle(record.body)) for record in self.latest(HANDLE))
 
     def save_handle(self, number: int, request: int, handle: HandleNote, before: int | None = None) -> int:
-        """Record a handle, and the request that opened it."""
+        """Record a handle, and the ID of the request that opened it, without the bit that marks a resent request."""
         slot = self.records.put(HANDLE, number, request & ~k.RESENT, _encode(handle))
         if before is not None:
             self.records.drop([before])

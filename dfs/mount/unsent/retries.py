@@ -36,8 +36,8 @@ def keep_sending(
 ) -> int:
     """Retry until all changes are stored, a signal arrives, or their directory is removed. Return the exit status.
 
-    Without `saved`, a new directory is created. `on_saved` is called after the first try to save the changes, with
-    whether it has succeeded.
+    `held.memory` has the handover state. Without `saved`, a new directory is created for its copy.
+    `on_saved` is called after the first try to save the changes, with whether it has succeeded.
     """
     signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)  # `_Shutdown` polls for them
     return _Retries(task, held, saved).run(on_saved)
@@ -68,13 +68,17 @@ class _Shutdown:
 
 
 class _DiskCopy:
-    """The copy of the handover state on disk. `saved` is None until its directory has been created."""
+    """The copy of the handover state on disk. `saved` is None until its directory has been created.
+
+    Each attempt marks the copy as *outdated* before it sends anything: the cluster may then have some of its changes
+    already. `write` removes the mark, because the state in memory knows what the attempt has stored.
+    """
 
     def __init__(self, saved: SavedState | None) -> None:
         self.saved = saved
         self._is_written = saved is not None and saved.has_state
-        # An earlier process was killed during an attempt, so the state that this one has loaded may have changes that
-        # are already stored. That stays true of every copy of it.
+        # The mark was there at the start: an earlier process died during an attempt, and its memory is gone. Not even
+        # the state in memory knows what that attempt has stored, so `write` keeps the mark, and each attempt is told.
         self.was_loaded_outdated = saved is not None and saved.is_outdated
 
     def write(self, task: Task, memory: int) -> None:
@@ -83,7 +87,7 @@ class _DiskCopy:
             self.saved = SavedState.create()
         self.saved.write(task.to_text_without_descriptors(), memory)
         self._is_written = True
-        self.saved.set_mounted(is_mounted=False)  # the changes no longer depend on any process
+        self.saved.set_mounted(is_mounted=False)  # tells other holders of a hosted mount's descriptors to close them
         self.saved.set_outdated(is_outdated=self.was_loaded_outdated)
 
     @property
@@ -102,11 +106,13 @@ class _DiskCopy:
 
 
 class _Retries:
+    """The loop that alternates between saving the handover state and an attempt to send its changes."""
+
     def __init__(self, task: Task, held: Held, saved: SavedState | None) -> None:
         self._task = task
         self._held = held
         self._shutdown = _Shutdown()
-        if held.is_ending:
+        if held.is_ending:  # the supervisor was already told to stop
             self._shutdown.request()
         self._copy = _DiskCopy(saved)
 
@@ -138,7 +144,7 @@ class _Retries:
         try:
             self._copy.write(self._task, self._held.memory)
         except OSError as error:
-            if self._copy.is_current:
+            if self._copy.is_current:  # the previous copy is as good as a new one
                 return True
             log.error("mount_changes_not_saved", reason=str(error), effect="they are lost if this process is stopped")
             return False
@@ -154,14 +160,15 @@ class _Retries:
             return os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
 
         if not self._wait_until(has_exited):
-            os.kill(pid, signal.SIGKILL)  # the handover state is valid at every moment
+            os.kill(pid, signal.SIGKILL)  # safe, because the handover state is valid at every moment
         _, wait_status = os.waitpid(pid, 0)
         return os.waitstatus_to_exitcode(wait_status)
 
     def _pause(self, pause_s: float, *, is_saved: bool) -> None:
         """Wait until the next attempt, which another process can request by touching the directory.
 
-        A signal ends the pause, or only shortens it if the changes would be lost with this process.
+        A stop signal ends the pause if the changes are saved. Otherwise they would be lost with this process, so the
+        attempts continue, `PAUSE_MIN_S` apart.
         """
         began_s = time.monotonic()
         touched_ns = self._copy.touched_ns
