@@ -9,4 +9,18 @@ Read the modules in this order:
 4. `calls` turns dirty ranges into chunks and calls to the masters, as `commit_plan` divides them. If another client
    has changed the file, `outcome` decides who wins, and `truncation` merges a delayed `O_TRUNC`.
 5. `copies` and `abandoned` save and report the changes that cannot be applied.
+
+| Term | Meaning |
+| --- | --- |
+| revision | One committed content of a file. Its number is `FileStatus.version`. |
+| base | The revision on which the uncommitted changes lie. A later one that cannot become the base is *ahead*. |
+| dirty, frozen | Uncommitted ranges are dirty, and frozen while a commit is sending them. |
+| in flight | A commit is running, or one of its calls has no reply. |
+| kept | The number of leading bytes of the base that no truncation has removed. A *cut* removes stored bytes. |
+| delayed truncation | A truncation to size 0 that is committed with the data that follows it. |
+| rewrite | Changes that write the whole content of a new or emptied file, in one commit or several. |
+| late | The commit has failed and the file is closed, so no program can get an error any more. |
+| guarded | A failed commit depended on a lock, which another client may hold by now. |
+| yield, superseded | Changes that yield are not merged with a later revision. It supersedes them; they go to a copy. |
+| stale | The base is lost, as after a restore of the masters. The changes go to a copy, and the handles fail. |
 """

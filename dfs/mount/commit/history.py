@@ -1,4 +1,8 @@
-"""The truncations and failed commits that the next commit of an open file must take into account. No I/O."""
+"""What the uncommitted changes of an open file have been through, which their next commit must take into account.
+
+Only dfs.mount.commit.machine sets the fields, and it resets them when the changes are committed or discarded. The
+package's docstring defines the terms. No I/O.
+"""
 
 from typing import Final, NamedTuple
 
@@ -6,29 +10,37 @@ from dfs.mount.layout import Layout
 
 
 class History(NamedTuple):
-    """What the uncommitted changes of a file have been through. It ends when they are committed or discarded."""
+    """Two independent groups of facts: about failed attempts, and about a delayed truncation. Usually none is set."""
 
-    # The largest size that a failed attempt may have given the file. If the program has truncated the file since, that
-    # excess must be removed again.
+    # --- failed attempts ------------------------------------------------------------------------------------
+
+    # The largest size that a failed attempt may have given the file. If 100 bytes were sent in vain, and the program
+    # then truncates to 10, the retry must remove the 90 that may have been stored after all.
     tried_size: int = 0
-    # The revision that the changes have truncated to size 0. Data that was stored since then is kept.
-    emptied: Layout | None = None
-    # The program got an error for the truncation, which therefore applies only if the file is unchanged.
-    is_cut_refused: bool = False
-    # A failed attempt depended on a lock.
-    is_guarded: bool = False
-    # The revision that the program has emptied, if there is nothing left to remove. The changes still precede what was
-    # appended since.
-    empty_revision: int = 0
-    # A failed attempt may have made a revision after the base.
+    # An attempt has failed in a way that does not rule out a new revision, such as a timeout.
     is_uncertain: bool = False
-    # A truncation without data may miss old bytes that another client's commit has copied.
-    may_keep_old: bool = False
-    # The base has moved to another client's revision since an attempt failed.
+    # An attempt has failed while the writers held a lock.
+    is_guarded: bool = False
+    # Since an attempt failed, another client has written, and its revision has become the base.
     is_overtaken: bool = False
-    # The result of the truncation, if that was committed ahead of the writes and has kept data of other clients. It has
-    # extents only if the mount has copied appends itself, which the masters take for a put.
+    # The program got an error for a truncation that is still among the changes. A retry applies that truncation only if
+    # nobody has changed the file.
+    is_cut_refused: bool = False
+
+    # --- a delayed truncation -------------------------------------------------------------------------------
+    # Its commit removes what the file held when the program emptied it. What other clients have appended since is kept,
+    # and moves behind the new data. `emptied` or `empty_revision` tells the masters where "since" begins.
+
+    # The file had data: this revision, with its extents.
+    emptied: Layout | None = None
+    # The file had no data left to remove: the number of that empty revision.
+    empty_revision: int = 0
+    # The truncation was committed alone, and has kept appends of others: its result. It is then committed once more
+    # with the new data, to move them. The extents are those of the appends if this mount had to copy them; else none.
     truncated: Layout | None = None
+    # The masters can no longer tell old bytes from new ones, and no writer is left to get an error. The truncation then
+    # removes the old extents. Old bytes survive it if another client has stored them again, in a new extent.
+    may_keep_old: bool = False
 
 
 NO_HISTORY: Final = History()

@@ -2,7 +2,7 @@
 
 `step` takes a state and an event, and returns the next state and the effects to perform. It reads the file's layers
 (dfs.mount.buffers.layers), but only effects change them. Requests to the cluster take long, so they are made between
-two steps, and their results arrive as events.
+two steps, and their results arrive as events. The package's docstring defines the terms.
 
 | Phase  | Meaning                             | Commit fails | Commit succeeds | Closed dirty | Written | Base lost |
 | ------ | ----------------------------------- | ------------ | --------------- | ------------ | ------- | --------- |

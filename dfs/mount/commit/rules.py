@@ -1,6 +1,11 @@
-"""The questions that the state of a commit and the file's layers answer together. Pure.
+"""The conditions on which a file's commit depends, as functions of its state and its layers. Pure.
 
-The answers hold for as long as the layers stay locked.
+The layers are, from the bottom: the committed revision `base`, the `frozen` ranges that a commit is sending, the
+`dirty` ranges written since, and `appended` data. Ranges have `kept` the leading bytes below them that they have not
+truncated. `ahead` is a later revision that could not become the base. Changes are *late* if their commit has failed and
+the file is closed. The package's docstring defines the other terms.
+
+An answer holds for as long as the layers stay locked.
 """
 
 from dfs.mount.buffers.layers import Layers, merged
@@ -24,7 +29,7 @@ def may_include_access(state: State, layers: Layers, access: NewAttributes) -> b
 
 
 def only_adds(state: State, layers: Layers) -> bool:
-    """Return whether the dirty ranges leave all stored bytes as they are."""
+    """Return whether the dirty ranges leave all stored bytes as they are. If a revision is ahead, that is unknown."""
     if layers.ahead is not None or is_cut(state, layers):
         return False
     return all(part.is_base for part in layers.dirty.parts(0, layers.base.size))
@@ -46,11 +51,12 @@ def changes_to_send(state: State, layers: Layers, access: NewAttributes | None, 
 def must_keep(state: State, layers: Layers) -> bool:
     """Return whether the uncommitted changes of a closed file are retried.
 
-    They are, unless they are only one truncation for which the program got an error. That must not take effect at some
-    later time.
+    Whatever a program was told has succeeded is retried. Only a lone truncation for which it got an error is dropped,
+    because that must not take effect at some later time.
     """
     if layers.written or not state.history.is_cut_refused:
         return True
+    # No data is left, but the refused truncation is not alone if it has removed the data of an earlier failed commit.
     has_removed_failed_changes = state.history.tried_size > layers.size
     return state.phase is Phase.LATE or has_removed_failed_changes
 
@@ -60,18 +66,22 @@ def must_keep(state: State, layers: Layers) -> bool:
 
 def is_rewrite(state: State, layers: Layers) -> bool:
     """Return whether the oldest uncommitted ranges, together with earlier commits, write the whole content."""
-    if state.history.truncated is not None:  # it has kept data of other clients
+    if state.history.truncated is not None:  # the truncation has kept data of other clients
         return False
     ranges = layers.oldest_ranges
-    if ranges.is_whole:
+    if ranges.is_whole:  # they write every byte
         return True
-    if not ranges.kept and state.history.emptied is not None:
+    if not ranges.kept and state.history.emptied is not None:  # they empty the file, and leave holes
         return True
+    # Otherwise the base must be the result of the same rewrite, as with the second chunk of a large file.
     return state.own_revision == layers.base.version and not layers.appended.data
 
 
 def yielding(state: State, layers: Layers, *, is_orphaned: bool) -> Yielding | None:
-    """Return to which later revisions the changes yield, or None if they are merged with any. See `Yielding`.
+    """Return to which later revisions of other clients the changes yield. None means that they yield to none.
+
+    Changes are normally merged with any revision. But if `cp a f` has failed at close, and another client has replaced
+    `f` since, a retry would destroy the newer file. So failed changes yield once their writer is gone.
 
     `is_orphaned`: the mount has ended, or the pod that has made the changes has left it.
     """
@@ -81,18 +91,19 @@ def yielding(state: State, layers: Layers, *, is_orphaned: bool) -> Yielding | N
         return None
     history = state.history
     ranges = layers.oldest_ranges
-    is_partial = ranges.is_dirty and ranges.kept > 0 and ranges.written < ranges.size
-    own = None if history.truncated is None else history.truncated.status
+    is_partial = ranges.is_dirty and ranges.kept > 0 and ranges.written < ranges.size  # some of the base shows through
+    own = None if history.truncated is None else history.truncated.status  # a later revision, but this mount's
     replaces_content = ranges.is_whole and own is None
     if is_orphaned or history.is_guarded or replaces_content:
+        # The user may have repeated the work, the lock may have a new holder, or nothing else would survive a merge.
         return Yielding(is_overtaken=is_orphaned and history.is_overtaken, is_partial=is_partial, own=own)
-    if is_rewrite(state, layers):
+    if is_rewrite(state, layers):  # its first part is stored, so only edits of the same bytes are a conflict
         return Yielding(footprint=Footprint.of(ranges), is_partial=is_partial)
-    return None
+    return None  # an edit in place, which is merged like that of a running program
 
 
 def yields_to(state: State, later: FileStatus, yields: Yielding | None) -> bool:
-    """Return whether a later revision may supersede the changes."""
+    """Return whether a later revision may supersede the changes, because it is not known to be mergeable."""
     return yields is not None and revision_of(later) > state.mergeable
 
 
@@ -110,7 +121,11 @@ def hides_revision(state: State, layers: Layers) -> bool:
 
 
 def may_follow(state: State, layers: Layers, later: FileStatus, yields: Yielding | None) -> bool:
-    """Return whether the changes would mean the same with a later revision as their base."""
+    """Return whether the changes would mean the same with a later revision as their base.
+
+    A truncation would then remove other bytes, appends would no longer move, and a revision to which the changes yield
+    would no longer be seen as a conflict.
+    """
     if is_cut(state, layers) or precedes_appends(state, layers) or layers.is_in_flight:
         return False
     return not (layers.has_writes and yields_to(state, later, yields))
@@ -127,7 +142,7 @@ def is_cut(state: State, layers: Layers) -> bool:
 
 
 def precedes_appends(state: State, layers: Layers) -> bool:
-    """Return whether the commit of an empty file will move the appends of other clients behind its data."""
+    """Return whether the commit will put its data before what others have appended since the file was empty."""
     return bool(state.history.empty_revision) and layers.has_ranges
 
 
@@ -147,11 +162,12 @@ def removes_stored_bytes(state: State, layers: Layers, size: int) -> bool:
     """Return whether a truncation removes stored bytes, or repeats a truncation whose commit has failed."""
     if size < layers.dirty.kept:
         return True
+    # An earlier cut is still uncommitted although it is not delayed, and this one removes at least as much.
     return state.history.emptied is None and size <= layers.oldest_ranges.kept < layers.base.size
 
 
 def extends_late_changes(state: State, layers: Layers, size: int) -> bool:
-    """Return whether a truncation adds to late changes as a write does, so that they can no longer be superseded."""
+    """Return whether a truncation adds to late changes as a write does, so that they are no longer late."""
     if state.phase is not Phase.LATE or layers.is_in_flight or state.history.is_guarded:
         return False
     return size > layers.dirty.size
@@ -174,7 +190,7 @@ def is_only_data_left(state: State, layers: Layers) -> bool:
 
 
 def may_truncate_inexactly(state: State, layers: Layers) -> bool:
-    """Return whether a truncation that the masters can no longer merge has no data, and can still be relaxed."""
+    """Return whether `History.may_keep_old` may be set: no data follows the truncation, and it is not set yet."""
     return not layers.size and not state.history.may_keep_old
 
 

@@ -1,4 +1,7 @@
-"""The state of a file's commit. It is immutable, and dfs.mount.commit.machine computes the next one. Pure."""
+"""The state of a file's commit. It is immutable, and dfs.mount.commit.machine computes the next one. Pure.
+
+The package's docstring defines the terms.
+"""
 
 import enum
 from typing import NamedTuple
@@ -14,10 +17,10 @@ from dfs.net.parts import FileStatus, NewAttributes
 class Phase(enum.Enum):
     """The rows of the table in dfs.mount.commit.machine."""
 
-    NORMAL = enum.auto()
-    FAILED = enum.auto()
-    LATE = enum.auto()
-    STALE = enum.auto()
+    NORMAL = enum.auto()  # no commit has failed since the last success
+    FAILED = enum.auto()  # the last commit has failed, and a writer can still get the error
+    LATE = enum.auto()  # the same, but the file is closed
+    STALE = enum.auto()  # the base is lost, so the changes must never be applied
 
 
 class State(msgspec.Struct, frozen=True, kw_only=True):
@@ -25,11 +28,12 @@ class State(msgspec.Struct, frozen=True, kw_only=True):
 
     phase: Phase = Phase.NORMAL
     history: History = NO_HISTORY
-    # The last revision of a rewrite, which began when the writers created or emptied the file; otherwise 0.
+    # If the present writers have created or emptied the file: the last revision that they have made since. While that
+    # is the base, the whole content is theirs. Otherwise 0.
     own_revision: int = 0
-    # The latest revision that is known not to conflict with the failed changes.
+    # The latest revision of another client that is known not to conflict with the failed changes.
     mergeable: Revision = NO_REVISION
-    # The revision before an append whose outcome the masters can no longer tell.
+    # If an append may have been stored, and its call cannot be replayed: the revision before it.
     uncertain_append: Revision | None = None
     # The factor by which background commits are delayed while the cluster refuses them.
     backoff: int = 1
@@ -55,5 +59,5 @@ class Savepoint(NamedTuple):
     ranges: DirtyRanges
     new: NewAttributes
     mtime_ns: int
-    change_count: int
+    change_count: int  # of the layers
     committed_revision: Revision  # the last one that this mount had committed

@@ -1,12 +1,16 @@
 """Truncates or extends an open file.
 
-An extension is buffered like a write. A truncation that removes stored bytes is committed before its call returns, and
-is undone if that fails. The exception is a truncation to size 0 of a known revision, as by `O_TRUNC`: it is *delayed*,
-and committed with the data that follows it. dfs.mount.commit.truncation merges it with what others write meanwhile.
+Each change of the size is first buffered, like a write. What follows depends on the change:
+
+- An extension, or a truncation that removes only uncommitted bytes, waits for the next commit.
+- A truncation that removes stored bytes is committed before its call returns, and is undone if that fails.
+- The exception is a truncation to size 0, as by `O_TRUNC`. It is *delayed*: it is committed with the data that follows
+  it, and dfs.mount.commit.truncation merges it with what other clients write meanwhile.
+
+dfs.mount.commit defines the terms.
 """
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from typing import NamedTuple
 
 from dfs.errors import DfsError, DiskFull, NotEnoughServers, QuotaExceeded
 from dfs.mount.commit import machine, rules
@@ -17,6 +21,24 @@ from dfs.mount.data.writing import check_quotas, check_size
 from dfs.mount.layout import Layout
 from dfs.mount.status import revision_of
 from dfs.net.parts import FileStatus
+
+
+class _Request(NamedTuple):
+    """The arguments of `truncate`."""
+
+    size: int
+    layout: Layout | None
+    draft: bytes
+    is_resent: bool
+    wants_commit: bool  # even if it removes no byte of the base
+
+
+class _Buffered(NamedTuple):
+    """What a truncation in the buffers has turned out to be."""
+
+    is_delayed: bool
+    removes_stored_bytes: bool
+    saved: Savepoint | None  # undoes it if its commit fails
 
 
 def truncate(
@@ -30,43 +52,43 @@ def truncate(
 ) -> None:
     """Shorten the file, or extend it with zeros. The mtime changes even if the size does not.
 
-    `layout`: the current revision, fetched for this call. It allows a truncation to size 0 to be delayed.
+    `layout`: only for size 0, the current revision with its extents. Without it, the truncation cannot be delayed.
+    `draft`: identifies the writer to a versioned directory (dfs.mount.remote.drafts).
     `is_immediate`: commit in any case, because no close will follow.
     `is_resent`: the previous daemon may have begun it, so it cannot be undone.
     """
-    commit = content.prepare_changes()
-    layers = content.layers
+    content.prepare_changes()
     check_size(content, size)
     if not is_immediate and not is_resent:
         check_quotas(content, size)
     _settle_earlier_changes(content, size, layout, is_immediate=is_immediate)
 
-    hidden = _hidden_revision(content, layout) if size <= layers.size else None
-    may_commit = is_immediate or hidden is not None
-    with _locked_after_running_commit(content, size, layout, may_commit=may_commit):
-        commit.require_usable()
-        may_need_undo = not is_resent and (may_commit or size < layers.dirty.kept)
-        saved = _savepoint(content) if may_need_undo else None
-        if size == 0 and layout is not None and rules.may_delay_truncation(commit.state, layers, layout):
-            commit.report(machine.TruncationDelayed(layout))
-            hidden = None  # it is the base now
-            must_commit = is_immediate
-        elif rules.removes_stored_bytes(commit.state, layers, size):
-            commit.report(machine.TruncationDue())
-            must_commit = True
-        else:
-            must_commit = may_commit
-        _buffer_truncation(content, size, draft)
+    # A truncation must also remove what another client has stored in a revision that is not the base yet.
+    hidden = _hidden_revision(content, layout) if size <= content.layers.size else None
+    request = _Request(size, layout, draft, is_resent=is_resent, wants_commit=is_immediate or hidden is not None)
+    buffered = _buffer_in_order(content, request)
 
-    if must_commit:
-        _commit_truncation(content, saved)
-    if hidden is not None:  # that commit has merged the shortened changes with it
-        content.take_in(hidden)
-        if layers.size != size:
-            truncate(content, size, is_immediate=True, is_resent=is_resent)
+    if buffered.is_delayed:  # it has made the latest revision the base, so nothing is hidden any more
+        if is_immediate:
+            _commit_truncation(content, buffered.saved)
+    elif buffered.removes_stored_bytes or request.wants_commit:
+        _commit_truncation(content, buffered.saved)
+        if hidden is not None:
+            _truncate_merged(content, request, hidden)
+
     if size == 0:
         record_empty(content)
         content.services.abandoned.forget(content.node.inode)
+
+
+def _truncate_merged(content: Content, request: _Request, hidden: FileStatus) -> None:
+    """Repeat a truncation if its commit has merged the changes with a hidden revision of another size.
+
+    That happens if the truncation has removed only uncommitted bytes, so that the commit had none to send.
+    """
+    content.take_in(hidden)
+    if content.layers.size != request.size:
+        truncate(content, request.size, is_immediate=True, is_resent=request.is_resent)
 
 
 def record_empty(content: Content) -> None:
@@ -95,9 +117,10 @@ def _settle_earlier_changes(content: Content, size: int, layout: Layout | None, 
     extends_dirty_file = is_immediate and layers.has_ranges and size > layers.size
     if layers.appended.data or extends_dirty_file:
         content.commit()
-    if size or layout is None:  # otherwise the truncation drops the failed changes
+    will_drop_changes = size == 0 and layout is not None
+    if not will_drop_changes:
         content.settle()
-    if layout is not None and is_distant(layers.base, layout.status):
+    if layout is not None and is_distant(layers.base, layout.status):  # a restore may lie between them
         content.check_lost()
 
 
@@ -111,41 +134,64 @@ def _hidden_revision(content: Content, layout: Layout | None) -> FileStatus | No
         return latest
 
 
-@contextmanager
-def _locked_after_running_commit(
-    content: Content, size: int, layout: Layout | None, *, may_commit: bool
-) -> Iterator[None]:
-    """Lock the layers for a truncation, after the running commit if the truncation depends on its result.
+def _buffer_in_order(content: Content, request: _Request) -> _Buffered:
+    """Buffer a truncation, after the commit in flight if it depends on that commit's result.
 
-    A truncation that is committed now must wait for it, or raise: behind an unanswered commit it would fail, and yet
-    take effect later. If `layout` only has a later revision than the base, try to finish the commit, so that the
-    truncation can start from there.
+    A truncation that is committed now must wait, or raise: behind an unanswered commit it would fail, and yet take
+    effect later. A delayed one only tries to finish the commit, so that it can start from the later revision `layout`.
     """
     commit = content.prepare_changes()
     layers = content.layers
+    layout = request.layout
     with layers.lock:
-        must_finish = may_commit or size < layers.dirty.kept
-        is_behind = layout is not None and revision_of(layout.status) > revision_of(layers.base)
-        if not must_finish and not is_behind:
-            yield
-            return
+        must_wait = request.wants_commit or request.size < layers.dirty.kept
+        has_later_layout = layout is not None and revision_of(layout.status) > revision_of(layers.base)
+        if not must_wait and not has_later_layout:
+            return _buffer(content, request)
     with commit.lock:
         try:
             if layers.frozen is not None:
                 commit.finish_frozen()
         except DfsError:
-            if must_finish and layers.frozen is not None:
+            is_unanswered = layers.frozen is not None  # after any other failure, the ranges are dirty again
+            if must_wait and is_unanswered:
                 raise
         with layers.lock:
             if layout is not None:
                 commit.report(machine.TruncatingBehindCommit(layout))
-            yield
+            return _buffer(content, request)
+
+
+def _buffer(content: Content, request: _Request) -> _Buffered:
+    """Apply a truncation to the layers, and tell the state machine which kind it is."""
+    commit = content.prepare_changes()
+    layers = content.layers
+    assert layers.lock.locked()
+    size = request.size
+    commit.require_usable()
+    may_be_committed = request.wants_commit or size < layers.dirty.kept
+    saved = _savepoint(content) if may_be_committed and not request.is_resent else None
+
+    is_delayed = False
+    removes_stored_bytes = False
+    if size == 0 and request.layout is not None and rules.may_delay_truncation(commit.state, layers, request.layout):
+        commit.report(machine.TruncationDelayed(request.layout))
+        is_delayed = True
+    elif rules.removes_stored_bytes(commit.state, layers, size):
+        commit.report(machine.TruncationDue())
+        removes_stored_bytes = True
+
+    if size != layers.dirty.size:  # a new change, of whose failure no program has been told
+        content.is_failure_reported = False
+    if rules.extends_late_changes(commit.state, layers, size) and content.services.has_writers(content.node):
+        commit.report(machine.Written())
+    layers.truncate(size, request.draft)
+    return _Buffered(is_delayed=is_delayed, removes_stored_bytes=removes_stored_bytes, saved=saved)
 
 
 def _savepoint(content: Content) -> Savepoint | None:
     """Return what undoes a truncation, or None if a commit in flight rules that out."""
     layers = content.layers
-    assert layers.lock.locked()
     if layers.is_in_flight:
         return None
     return Savepoint(
@@ -157,16 +203,6 @@ def _savepoint(content: Content) -> Savepoint | None:
         change_count=layers.change_count,
         committed_revision=content.node.committed_revision,
     )
-
-
-def _buffer_truncation(content: Content, size: int, draft: bytes) -> None:
-    commit = content.prepare_changes()
-    layers = content.layers
-    if size != layers.dirty.size:
-        content.is_failure_reported = False
-    if rules.extends_late_changes(commit.state, layers, size) and content.services.has_writers(content.node):
-        commit.report(machine.Written())
-    layers.truncate(size, draft)
 
 
 def _commit_truncation(content: Content, saved: Savepoint | None) -> None:
