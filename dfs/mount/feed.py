@@ -1,6 +1,6 @@
 """Follows the masters' change feed, and invalidates the kernel's dentries and attributes for each remote change.
 
-This lets the kernel cache them for long. While the feed is down, everything expires within a second.
+This lets the kernel cache them for a minute. While the feed is down, everything expires within a second.
 
 The leader numbers the changes in its feed, and each poll asks for those after the last one received. A *gap* means that
 changes may have been lost, as after an outage or with a new leader, so all caches are invalidated. The leader reports
@@ -9,6 +9,8 @@ only the inodes in the mount's *watch*; see `dfs.mount.cache.interest`.
 One thread polls. A second one adds newly cached inodes to the watch, which also applies to the running poll.
 Neither waits for the kernel: the `Invalidator` sends the invalidations of single changes, and the `Sweeper` those of a
 gap.
+
+Without `start`, as on a kernel that cannot expire dentries, no thread runs, and the kernel caches everything briefly.
 """
 
 import math
@@ -51,7 +53,9 @@ NO_FEED: Final = 0  # in place of the feed's ID, before the first reply and duri
 NO_WATCH: Final = 0
 _NO_WAIT_MS: Final = 0
 
-type Change = tuple[int, str, int]  # a directory's inode, a name in it, and an inode; see `FollowChangesReply.inodes`
+# (directory inode, name, inode): that entry was added or removed. (0, "", inode) is a change of content or attributes,
+# and (directory inode, "", 0) one of any entry. See `FollowChangesReply.inodes`.
+type Change = tuple[int, str, int]
 type Invalidation = tuple[int, Notification]  # with the node ID of the directory in whose queue it waits
 
 log = get_logger(__name__)
@@ -87,17 +91,18 @@ class ChangeFeed:
         self._last = 0  # the number of the last change that was received from it
         self._polled_s = -math.inf  # when the last poll began whose invalidations are queued
         self._is_started = False
-        self._is_cached = True  # the kernel may hold long-lived entries, possibly from the previous daemon
+        # Whether the kernel may hold long-lived entries, at first those of the previous daemon. False during an outage.
+        self._is_cached = True
         self._repeats: deque[_Repeat] = deque()
         self._has_ended = Event()
         self._lock = threading.RLock()  # guards the position in the feed, and gaps
         self._registering = threading.Lock()  # held during a `WatchInodes` call; taken before `_lock`
         self._queueing = threading.Lock()  # a change leaves the daemon's caches and enters the queues in one step
         self._has_pending = Event()  # there are inodes to add to the watch
-        self._watched_s = -math.inf  # when a watch was last requested, if that was after the last gap
+        self._watched_s = -math.inf  # when a watch was last requested; `-inf` if not since the last gap
 
     def subscribe(self) -> None:
-        """Poll for the first time. The reply is a gap, so what a mount has cached before it must be fetched again."""
+        """Poll for the first time. That reply is always a gap, so it should arrive before anything is cached."""
         with suppress(DfsError):  # the background thread tries again
             self.poll()
 
@@ -149,7 +154,7 @@ class ChangeFeed:
         asked_s = time.monotonic()
         deadline = Deadline.after(CATCH_UP_S)
         is_fetched = self._fetch()
-        while True:
+        while True:  # if the fetch has failed, wait for the polling thread, and for the sweep that it may start
             is_queued = is_fetched or self._polled_s >= asked_s
             if is_queued and self._sweeper.is_idle:
                 break
@@ -164,7 +169,7 @@ class ChangeFeed:
         """
         is_followed = self._is_started and self._nodes.freshness.is_tracked(time.monotonic())
         is_complete = is_followed and self._fetch() and self._sweeper.is_idle
-        if not is_complete:
+        if not is_complete:  # it is unknown which entries have changed
             self.invalidate_directories(directories)
         marks = self._invalidator.marks()
         self._nodes.barriers.add(marks, caller)
@@ -210,7 +215,10 @@ class ChangeFeed:
             return self._feed, self._last, watch
 
     def poll(self) -> bool:
-        """Wait for the next changes, and invalidate what they affect. Return whether all of them were unrelated."""
+        """Wait for the next changes, and invalidate what they affect.
+
+        Return whether they were *unrelated*: there were some, but none affected the kernel's caches.
+        """
         self._invalidator.wait_for_room()
         # Without the background threads, the poll must register the new inodes itself.
         has_changes = not self._is_started and self.register()
@@ -338,7 +346,7 @@ class ChangeFeed:
         """Discard the daemon's caches for one change, and yield the kernel's invalidations with their queues."""
         node = self._nodes.changed_remotely(inode) if inode else None
         if node is not None:
-            if name:
+            if name:  # it may have lost its cached name; see `dfs.mount.handlers.stale_retries`
                 node.unnamed_s = min(node.unnamed_s, time.monotonic())
             queue = (node.parent or node).id
             yield queue, k.invalidate_inode(node.id, with_pages=False)
@@ -352,7 +360,7 @@ class ChangeFeed:
     def _entry_changed(self, directory: Node, name: str) -> Iterator[Invalidation]:
         """Yield the invalidations for a change of one entry of a directory, or of all entries if `name` is empty."""
         yield directory.id, k.invalidate_inode(directory.id, with_pages=True)  # its cached listing
-        if not name:  # any of its entries may change without a further report
+        if not name:  # as when it is delegated to another mount, which may change any entry before that is reported
             yield from self._everything_in(directory, since_s=_unexpired_since_s(time.monotonic()))
         elif self._nodes.has_dentry(directory, name):  # only if necessary: it waits for the directory lock
             yield directory.id, k.invalidate_entry(directory.id, name)
@@ -394,9 +402,10 @@ class ChangeFeed:
         assert self._lock.locked()
         now_s = time.monotonic()
         self._nodes.track(tracked_s)
+        # The last gap has swept the replies before it, and those during an outage were short-lived.
         since_s = max(self._gap_s, _unexpired_since_s(now_s)) if self._is_cached else now_s
         self._sweeper.sweep(since_s)
-        if self._feed != NO_FEED:
+        if self._feed != NO_FEED:  # long-lived replies may still be on their way to the kernel
             self._sweeper.sweep(now_s - REPEAT_S, delay_s=REPEAT_S)
         self._gap_s = now_s
         self._watched_s = -math.inf

@@ -5,7 +5,8 @@ file data, attributes and locks, and the lease that keeps open files alive. `dfs
 calls the handlers.
 
 A *successor* is a daemon that takes over a running mount after a restart. Each part restores itself from the *handover
-state*, which the earlier daemon has left in shared memory.
+state*, which the earlier daemon has left in shared memory. The kernel *resends* the requests that have no reply, with
+the bit `k.RESENT` added to their IDs.
 """
 
 import os
@@ -88,7 +89,7 @@ _OPENING: Final = {
 
 
 class Filesystem:
-    """Thread-safe. `handlers` maps the class of a request body to its handler."""
+    """The parts of one daemon. Thread-safe. `handlers` maps the class of a request body to its handler."""
 
     def __init__(
         self,
@@ -110,7 +111,10 @@ class Filesystem:
         """Raise `NotFound` or `InvalidArgument` unless `path` is a directory of the cluster.
 
         A successor takes everything from `handover`, including the `features` negotiated by INIT, so it can start
-        while the cluster is unreachable. If `is_hard` is None, the cluster's setting applies.
+        while the cluster is unreachable.
+
+        `is_async`: the option `close=async`, which defers changes (`dfs.mount.write_back`). `is_hard`: requests wait
+        out an outage instead of failing; None for the cluster's setting. `has_close_to_open`: False with `nocto`.
         """
         handover = handover or HandoverState()
         inherited = handover.mount_info()
@@ -126,7 +130,7 @@ class Filesystem:
         self._nodes = Nodes(info.root, handover, is_successor=is_successor)
         if not is_successor:
             handover.save_mount_info(info)
-            client.keep_open((), client.core.timeout_s)
+            client.keep_open((), client.core.timeout_s)  # the lease must begin before the first file is opened
         self._ctimes = client.ctimes
         self._ctimes.attach(self._nodes)
         self._contents: dict[Node, Content] = {}  # of the open files
@@ -289,7 +293,7 @@ class Filesystem:
         """Let the mount defer its changes in the directories that the masters delegate to it."""
         rejections = Rejections(handover, self._nodes)
         sender = Sender(client.core, handover, rejections, info.chunk_size, self._feed.invalidate)
-        if handover.is_unmounted:
+        if handover.is_unmounted:  # changes left by an unmount are not applied if a pod has since started elsewhere
             sender.reject_queue_before(pods.last_start_ns())
         credentials = Credentials() if info.owners is None else Credentials(is_key=True, owner=info.owners.owner)
         may_delegate = partial(self._grants.has, right=KeyRights.READ | KeyRights.WRITE)
@@ -318,11 +322,12 @@ class Filesystem:
         return handlers
 
     def _mutate(self, handler: Handler, header: k.Header, body: k.Body) -> _Answer | None:
-        """Run a handler whose mutations are fenced by the locks of the caller's session.
+        """Run a handler whose mutations fail if the caller's session has lost a lock (`dfs.mount.remote.fencing`).
 
-        Whether it succeeds or fails, reveal the earlier changes of other clients in its directories.
+        Whether it succeeds or fails, the masters' reply may show that another client has changed its directories
+        before (`dfs.mount.cache.directory_ctimes`). Those changes are then made visible too.
         """
-        # This is the context manager `changing`, inlined for speed.
+        # This is the context manager `fencing.changing`, inlined for speed.
         scope = Scope(None, Sessions(session_of(header.pid)))
         token = current_change.set(scope)
         try:
@@ -369,7 +374,10 @@ class Filesystem:
     # --- for the server -------------------------------------------------------------------------------------
 
     def recording(self, header: k.Header, body: k.Body) -> AbstractContextManager[int]:
-        """Journal the calls that a request makes until it is answered. Yield how many earlier daemons started it."""
+        """Journal a request's calls to the masters, so that a successor can repeat them with the same call IDs.
+
+        Yield how many earlier daemons started the request. A new request needs this only if it changes something.
+        """
         if header.unique & k.RESENT:
             return self._calls.recording(header.unique & ~k.RESENT, is_resent=True)
         return self._calls.recording(header.unique) if type(body) in _MUTATING else _NOT_RECORDED
@@ -436,7 +444,7 @@ class Filesystem:
             self._files.close()
         finally:
             self._write_back.close()
-            if self.unsent_paths():
+            if self.unsent_paths():  # the masters must keep the deleted open files and the locks for a later attempt
                 self._lease.close()
             else:
                 self._lease.end()

@@ -3,7 +3,8 @@
 A grant gives the key rights, such as list, read and write, on one directory tree.
 
 The masters decide every request. The mount needs the grants to show owners, and to refuse data at once that the masters
-would deny only at its commit. Each change of a grant is a gap in the change feed, after which the key is fetched again.
+would deny only at its commit. When a grant changes, the change feed reports that it has lost changes (a gap), and calls
+`expire`, which fetches the key again. The grants are saved in the mount's description (`MountNote`) for a restart.
 
 A mount addresses files by inode, which needs the list right, so it can use no other right without that one.
 """
@@ -39,7 +40,7 @@ def with_key(info: MountNote, client: MountClient, key: KeyRecord) -> MountNote:
     directories: list[FileStatus] = []
     if OwnerMap.maps_directories(key):
         for grant in key.grants:
-            with suppress(AccessDenied, *GONE):
+            with suppress(AccessDenied, *GONE):  # a grant may name a directory that is missing or not visible
                 directories.append(client.lookup(grant.path))
     owners = OwnerMap.for_key(key, directories)
     is_append_only = not key.grants.rights & KeyRights.WRITE
@@ -63,6 +64,7 @@ class MountGrants:
 
     def _use(self, info: MountNote) -> None:
         """Take the owners and the grants from the description of the mount."""
+        # No grants are recorded for a mount with the cluster secret, or for one that release 0.7.0 has started.
         default_rights = ~KeyRights.WRITE if info.is_append_only else _ALL_RIGHTS
         grants = info.grants or [KeyGrant(ROOT, int(default_rights))]
         self._info = info
@@ -71,32 +73,36 @@ class MountGrants:
         self._lists_all = bool(self._grants.least_rights() & KeyRights.LIST)
 
     def has(self, node: Node, right: KeyRights) -> bool:
-        """Return whether the key seems to have rights on a node, under one of its cached names."""
+        """Return whether the key has `right` and the list right on a node, judging by its cached names."""
         if not self.has_key:
             return True
         grants = self._grants
         path = node.cached_path()
-        held = grants.rights_at(path) if path else grants.rights  # a file handle has no path
+        # A node that was opened by a file handle has no path. Assume the rights that the key has anywhere.
+        held = grants.rights_at(path) if path else grants.rights
         if held & _LIST and held & int(right) == right:
             return True
-        return any(self.has(parent, right) for parent, _ in node.aliases)
+        return any(self.has(parent, right) for parent, _ in node.aliases)  # the directories of its other hard links
 
     def require(self, node: Node, right: KeyRights) -> None:
-        """Raise `AccessDenied` unless the key has a right on a node, even if it was granted a moment ago."""
+        """Raise `AccessDenied` unless the key has a right on a node. The key is fetched again before a refusal."""
         if not self.has(node, right):
             self.refresh()
             if not self.has(node, right):
                 raise AccessDenied(f"a mount needs the rights list and {right.names[0]} on {node.shown_path!r}")
 
     def require_listed(self, directory: Node, name: str) -> None:
-        """Refuse an entry of a grant without the list right. A new file could be created there, but never written."""
+        """Raise `AccessDenied` for a name in a directory where the key has some rights, but not the list right.
+
+        The masters would create a file there, but refuse the write, which names it by inode. It would stay empty.
+        """
         if not self._lists_all and self._is_unlisted(directory, name):
             self.refresh()
             if self._is_unlisted(directory, name):
                 raise AccessDenied(f"a mount needs the list right on {directory.shown_path!r}")
 
     def _is_unlisted(self, directory: Node, name: str) -> bool:
-        """Return whether the key has rights in a directory but cannot list it, and no grant lies below the entry."""
+        """Return whether `require_listed` must refuse a name. It passes one that leads to another grant."""
         grants = self._grants
         path = directory.cached_path()
         held = grants.rights_at(path) if path else 0
@@ -114,13 +120,13 @@ class MountGrants:
             return
         info = with_key(self._info, self._client, key)
         with self._lock:
-            if asked_s < self._asked_s or self._is_closed:
+            if asked_s < self._asked_s or self._is_closed:  # a concurrent call may have stored a later key
                 return
             if info != self._info:
                 self._handover.save_mount_info(info)
                 self._use(info)
                 self._on_change()
-            self._key = key  # only now, so that a concurrent call waits for `on_change`
+            self._key = key  # last, or a concurrent call could return above before `on_change` has run
             self._asked_s = asked_s
 
     def expire(self) -> None:

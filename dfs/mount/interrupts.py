@@ -1,8 +1,11 @@
 """Decides which signals end a request that waits for the cluster.
 
-A process that is being killed always gets its reply. One that catches the signal may go on, and many programs take any
-error for a missing file. Nothing tells what a handler will do, so Ctrl-C and a hangup end a request only if it changes
-nothing, and only for these callers:
+FUSE's INTERRUPT does not say which signal has arrived, so these functions read the caller's state from /proc.
+`dfs.mount.waiting_requests` combines them, and ends a request by replying with EINTR.
+
+The request of a process that is being killed always ends (`is_exiting`). A process that catches the signal may go on,
+and many programs would mistake the error for a missing file. So Ctrl-C and a hangup end a request only if it changes
+nothing (`changes_nothing`), and only for callers that are known to handle that well (`is_stopping`):
 
 - An interactive shell, which abandons its command line or exits. A script would go on after its trap.
 - rsync, which exits.
@@ -10,7 +13,7 @@ nothing, and only for these callers:
   not repeat `stat` or `opendir`, whose errors `os.path.exists` and `glob` hide. Only a daemon that may trace the
   process can tell these calls apart.
 
-No signal reaches a process that waits in the kernel, for the page cache or behind another process's request.
+The daemon learns of no signal to a process that waits in the kernel, for the page cache or behind another's request.
 """
 
 import os
@@ -25,7 +28,7 @@ from dfs.mount.fuse.credentials import proc_status, read_proc
 EXITING: Final = 0x4  # PF_EXITING, in the flags of /proc/PID/stat
 SHELLS: Final = frozenset({"ash", "bash", "busybox", "csh", "dash", "fish", "ksh", "ksh93", "mksh", "tcsh", "zsh"})
 OPENAT: Final = {"x86_64": 257, "aarch64": 56}  # the number of that system call
-# The kernel turns a fatal signal into SIGKILL, unless it dumps core or another signal is pending.
+# A fatal signal usually shows as a pending SIGKILL. It keeps its number if it dumps core or another signal is pending.
 _FATAL: Final = frozenset({signal.SIGKILL, signal.SIGTERM, signal.SIGQUIT, signal.SIGINT, signal.SIGHUP})
 _STOPPING: Final = frozenset({signal.SIGINT, signal.SIGHUP})  # Ctrl-C and a hangup
 _FLAGS_INDEX: Final = 6  # among the fields of /proc/PID/stat that follow the command name
@@ -51,7 +54,7 @@ def is_exiting(thread: int) -> bool:
         unhandled = _pending(status) - _signals(status["SigCgt"]) - _signals(status["SigIgn"])
         return bool(flags & EXITING or unhandled & _FATAL)
     except OSError, ValueError, IndexError, KeyError:
-        return thread > 0  # it is gone, unless it is outside the daemon's PID namespace, where its ID is 0
+        return thread > 0  # it has exited; but 0 stands for any thread outside the daemon's PID namespace
 
 
 def is_stopping(thread: int) -> bool:

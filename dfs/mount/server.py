@@ -1,8 +1,10 @@
 """Reads FUSE requests, dispatches them to their handlers, and replies.
 
-Every request gets a reply, even after a bug, because a process that waits for one cannot be killed. Another thread
-reads from the kernel while a handler blocks (`dfs.mount.fuse.threads`), so slow requests delay neither other requests
-nor INTERRUPT. A process that is killed while it waits gets its reply immediately (`dfs.mount.waiting_requests`).
+Every request gets a reply, even after a bug, because a process that waits for one cannot be killed. A process that is
+killed while it waits gets its reply immediately, from the main thread (`dfs.mount.waiting_requests`).
+
+One thread at a time reads from the kernel, and handles the request itself (`dfs.mount.fuse.threads`). Between its
+`pause_reading` and `resume_reading`, another may take over, so slow requests delay neither others nor INTERRUPT.
 
 After a restart of the daemon, the kernel *resends* the requests that have no reply. The earlier daemon may have
 executed them, so each request that changes something runs with a journal of its calls to the masters.
@@ -39,9 +41,10 @@ CRASHES_MAX: Final = 8  # a request fails with EIO after this many daemons have 
 BULK_SIZE: Final = 128 * 1024  # bytes of a request or reply from which copying it in parallel is worth a thread switch
 TICK_S: Final = 1.0  # between checks for old dirty data
 WATCH_S: Final = 0.05  # between checks of the signals of an interrupted process
-# A program that goes on after EDQUOT, as `cp -r` does, would take half of the daemon's time at any cost per refusal.
-REFUSAL_PAUSE_S: Final = 0.01  # before such a reply
-PAUSED_THREADS_MAX: Final = 16  # further refusals have no pause
+# A program that goes on after EDQUOT, as `cp -r` does, sends its next request at once. However cheap a refusal is, it
+# would take half of the daemon's time from other users, so the reply is delayed.
+REFUSAL_PAUSE_S: Final = 0.01
+PAUSED_THREADS_MAX: Final = 16  # that delay such a reply at a time; further refusals have no pause
 # No process waits for these requests. Even a sequential program sends its next request while they are handled, which is
 # no reason to switch threads.
 _ASYNCHRONOUS: Final = frozenset({opcodes.RELEASE, opcodes.RELEASEDIR})
@@ -106,7 +109,7 @@ class Server:
         self._current = filesystem.waits.current  # tells a wait for an outage which request its thread handles
         self._has_ended = Event()
         self._tick = Event()  # wakes `run` early
-        self._held: deque[bytes] = deque()  # requests that were read before this server started
+        self._held: deque[bytes] = deque()  # requests that were read before the cluster was reached; see `startup`
         self._refusal_pauses = threading.Semaphore(PAUSED_THREADS_MAX)
 
     def start(self, *, is_successor: bool = False, held: Iterable[bytes] = ()) -> None:
@@ -117,7 +120,7 @@ class Server:
         self._threads.start()
 
     def run(self, wait_s: float = math.inf) -> bool:
-        """Serve until the unmount, or for at most `wait_s`. Return whether the kernel has ended the connection."""
+        """Do the periodic work until the unmount, or for at most `wait_s`. Return whether the mount has ended."""
         until_s = time.monotonic() + wait_s
         while not self._has_ended.is_set() and time.monotonic() < until_s:
             self._tick.wait(WATCH_S if self._waiting.interrupted else TICK_S)
@@ -222,7 +225,7 @@ class Server:
     def _handle_resent(self, header: k.Header, body: k.Body, crash_count: int) -> None:
         """Handle a resent request, which an earlier daemon may have executed."""
         self._waiting.interrupted[header.unique] = time.monotonic()  # that daemon may have received its INTERRUPT
-        if isinstance(body, k.GetXattr) and body.name == RESTART:  # it has caused the restart, which is complete
+        if isinstance(body, k.GetXattr) and body.name == RESTART:  # this request has caused the restart, now complete
             self._send(k.reply(header.unique, f"{__version__} {os.getpid()}".encode()))
         elif crash_count >= CRASHES_MAX:
             log.error("mount_request_refused", request=type(body).__name__, reason=f"{crash_count} daemons crashed")
@@ -275,15 +278,15 @@ class Server:
         waiting.bodies[header.unique] = body
         self._current.request = 0 if is_asynchronous else header.unique
         try:
-            if self._is_aborted:  # only now, so that either this or `_abort_for` fails the request
+            if self._is_aborted:  # checked after the entry in `callers`, so that a concurrent abort cannot miss it
                 raise OSError(errno.ENOTCONN, "the mount was aborted")
             stopped_until_s = waiting.stopping_shells.get(header.pid)
             if stopped_until_s and time.monotonic() < stopped_until_s and changes_nothing(body):
-                raise OSError(errno.EIO, "the shell was interrupted")  # it could repeat the call after EINTR
+                raise OSError(errno.EIO, "the shell was interrupted")  # not EINTR, after which it could repeat the call
             answer = handler(header, body)
         except (DfsError, OSError) as error:
             number = error_number(error)
-            write_log = log.warning if is_out_of_space(error) else log.debug  # ENOSPC cannot say who can free space
+            write_log = log.warning if is_out_of_space(error) else log.debug  # only the log says who can free space
             write_log("mount_request_failed", request=type(body).__name__, number=number, reason=str(error))
             if number == errno.EDQUOT and self._refusal_pauses.acquire(blocking=False):
                 time.sleep(REFUSAL_PAUSE_S)
@@ -296,7 +299,7 @@ class Server:
             self._send(k.failure(header.unique, errno.EIO))
             return
         finally:
-            is_unanswered = waiting.callers.pop(header.unique, None) is not None
+            is_unanswered = waiting.callers.pop(header.unique, None) is not None  # False after an early reply
             del waiting.bodies[header.unique]
         if answer is None:  # a blocked lock request; the lock thread replies
             return
@@ -306,7 +309,7 @@ class Server:
             self._threads.resume_reading()  # before the reply, or the caller's next request would wake another thread
         is_delivered = is_unanswered and self._send(reply)
         if not is_delivered:
-            self._threads.pause_reading()
+            self._threads.pause_reading()  # `undo` may block
             self._filesystem.undo(header, body, answer)
 
     def _send(self, parts: list[bytes | bytearray | memoryview]) -> bool:

@@ -1,7 +1,8 @@
 """What the mount derives from a `FileStatus`: revisions, open tails, times, and the attributes for the kernel. No I/O.
 
 The *tail* of a file is the chunk that takes record appends. While it is open, the file grows without a commit, so its
-revision number stays the same. The masters later *seal* the tail, which makes its records ordinary content.
+revision number (`FileStatus.version`) stays the same. The masters later *seal* the tail, which makes its records
+ordinary content, in a new revision.
 """
 
 import os
@@ -16,7 +17,7 @@ from dfs.client.calls import attributes
 from dfs.mount.fuse.protocol import Attributes
 from dfs.net.parts import DEVICE_XATTR, FileStatus, Kind, NewAttributes
 
-# The errors for a file that was released, or whose snapshot was removed:
+# The errors for a file that no longer exists, because it was deleted and released, or its snapshot was removed:
 GONE: Final = (errors.Conflict, errors.NotFound, errors.IsADirectory, errors.NotADirectory)
 # The errors for data that the chunk servers cannot take, although the masters answer:
 NOT_STORED: Final = (errors.NotEnoughServers, errors.ChainBroken, errors.DiskFull)
@@ -24,7 +25,7 @@ NOT_STORED: Final = (errors.NotEnoughServers, errors.ChainBroken, errors.DiskFul
 type Revision = tuple[int, int]  # revision and size, because record appends grow a file within one revision
 NO_REVISION: Final[Revision] = (0, 0)
 DIRTY_REVISION: Final[Revision] = (-1, 0)  # content that exists only on this mount
-SET_BACK_MIN_US: Final = 1_000_000  # a reset of the cluster time moves it back by several seconds at least
+SET_BACK_MIN_US: Final = 1_000_000  # see `is_set_back`; a reset moves the cluster time back by several seconds at least
 
 # Returns the revision of a file, with its size. Later content has a greater one.
 revision_of: Final[Callable[[FileStatus], Revision]] = attrgetter("version", "size")
@@ -54,11 +55,14 @@ class LastRecord(NamedTuple):
     """The last record that this mount has appended to a file. The masters may not have its time yet."""
 
     revision: Revision  # of the file with the record
-    tail_serial: int  # 0 if the cluster does not number its tails
+    tail_serial: int  # the number of its tail, which later revision numbers exceed; 0 if unknown
     time_ns: int
 
     def is_in_tail_of(self, status: FileStatus) -> bool:
-        """Return whether the record is in the open tail of a file: no seal has moved it, and no restore has lost it."""
+        """Return whether the record is still in the open tail of a file.
+
+        It is not if its tail was sealed, or if the masters were restored to a revision before the record.
+        """
         is_sealed = self.tail_serial > 0 and status.version > self.tail_serial
         return isinstance(status, GrowingStatus) and revision_of(status) >= self.revision and not is_sealed
 

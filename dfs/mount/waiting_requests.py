@@ -21,7 +21,8 @@ from dfs.mount.remote.outages import OutageWaits
 UNMOUNT_S: Final = 3.0  # how long a request of umount(8) may take
 UNKNOWN_REQUEST_S: Final = 1.0  # how long an INTERRUPT is kept if its request is not waiting
 STOP_AFTER_S: Final = 1.0  # a request that has no reply this long after Ctrl-C is taken to wait for an outage
-SHELL_STOP_S: Final = 1.0  # for which the further reads of an interrupted shell fail; it acts on the signal after them
+# An interrupted shell may make further calls before it acts on Ctrl-C. The server fails its reads for this long.
+SHELL_STOP_S: Final = 1.0
 
 
 class _Sighting(NamedTuple):
@@ -32,9 +33,10 @@ class _Sighting(NamedTuple):
 
 
 class WaitingRequests:
-    """The request threads update the public tables directly, because they do so for each request.
+    """The tables of the unanswered requests, which the server's main thread checks periodically.
 
-    There is no lock: each update is one operation on a dictionary. `send` writes a reply to the kernel.
+    For speed, `dfs.mount.server` fills `callers`, `bodies` and `interrupted` directly. There is no lock: each update is
+    one operation on a dictionary. A request ID is called `unique`, as in FUSE. `send` writes a reply to the kernel.
     """
 
     def __init__(self, waits: OutageWaits, send: Callable[[list[bytes | bytearray | memoryview]], object]) -> None:
@@ -68,7 +70,8 @@ class WaitingRequests:
         """Return whether the process of an interrupted request is being killed, or must be assumed to be.
 
         A process outside the daemon's PID namespace cannot be inspected, so any signal ends its wait for an outage.
-        That does not apply to a resent request, which counts as interrupted even without a signal.
+        That does not apply to a request that the kernel has resent after a restart. The server lists each of those as
+        interrupted, in case the previous daemon got its INTERRUPT, so there may have been no signal.
         """
         if is_exiting(thread):
             return True
@@ -84,16 +87,20 @@ class WaitingRequests:
         return body is not None and changes_nothing(body) and is_stopping(thread)
 
     def reply_to_unmounting(self) -> None:
-        """Keep an outage from blocking a process that is about to unmount, whatever its request waits behind."""
+        """Reply with ETIMEDOUT to the processes that are about to unmount, so that an outage does not block them.
+
+        They are recognized by the names of their threads. umount(8) and fusermount3 examine the mount first, and go on
+        after an error. `dfs umount` asks the daemon about unsent changes, and may wait unless there is an outage.
+        """
         now_s = time.monotonic()
         sightings = {}
         for unique, thread in tuple(self.callers.items()):
             sightings[unique] = self._sightings.get(unique) or _Sighting(now_s, name_of(thread))
         self._sightings = sightings
         for unique, (seen_s, thread_name) in sightings.items():
-            is_late_unmount = thread_name in UNMOUNTERS and now_s - seen_s >= UNMOUNT_S
+            is_slow_unmount = thread_name in UNMOUNTERS and now_s - seen_s >= UNMOUNT_S
             is_query_in_outage = thread_name == ASKING_THREAD and self._waits.is_waiting
-            if is_late_unmount or is_query_in_outage:
+            if is_slow_unmount or is_query_in_outage:
                 self._fail(unique, errno.ETIMEDOUT)
 
     def fail_all(self, number: int) -> None:

@@ -1,7 +1,10 @@
 """Bounds the node table, by asking the kernel to drop the inodes that it has not asked about for longest.
 
 A node is removed only when the kernel forgets it, so an inode that is in use stays, whatever the limit.
-Eviction runs in rounds, on a thread that starts when the table has grown beyond the limit.
+Eviction runs in rounds, on a thread that starts when the table has grown beyond the limit. A round sends the *prune*
+notification of Linux 6.18, which drops the unused ones of the given inodes. On older kernels it removes their dentries.
+
+An *entry* is a node or a negative dentry (a name that the kernel has cached as absent).
 """
 
 import errno
@@ -62,14 +65,14 @@ class Evictor:
             self._running.release()
 
     def run_once(self) -> None:
-        """Ask the kernel to drop the oldest entries. Those that are in use become the newest."""
+        """Ask the kernel to drop the oldest entries, until there is room for `_round_size` new ones."""
         excess = self._nodes.entry_count - self._limit + self._round_size
         now_s = time.monotonic()
         victims = []
         for node in sorted(self._nodes.all(), key=attrgetter("replied_s")):
             if excess <= 0:
                 break
-            node.replied_s = now_s
+            node.replied_s = now_s  # if the kernel keeps it, the next round tries other nodes first
             if node.absent:
                 excess -= len(node.absent)
                 for name in self._nodes.take_absent(node):

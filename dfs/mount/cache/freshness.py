@@ -9,15 +9,16 @@ which it was *requested*. It reflects all changes that completed before then. Th
 | --- | --- |
 | This mount changes an inode | Those about the inode, unless the cache is updated with the result of the change. |
 | The change feed reports an inode | Those about the inode. |
-| The mount starts to watch an inode | Those about the inode from before the replay; see `dfs.mount.cache.interest`. |
+| The feed starts to cover an inode | Those about the inode, if the leader cannot replay the changes since. |
 | The feed has a gap | All. |
-| The daemon restarts | All: an inherited reply has the time `NEVER`. |
-| A program opens or locks a file | Those about the file. An open with `nocto` is not an event. |
+| The daemon restarts | All: a reply to the previous daemon has the time `NEVER`. |
+| A program opens or locks a file | Those about the file. With the mount option `nocto`, an open is not an event. |
 
 While the feed is down, changes go unreported. Names and attributes then expire after `ANSWER_AGE_MAX_S`. Open files
 keep their revisions until the feed is back, so that programs can read and write during an outage of the masters.
 
 The change feed (`dfs.mount.feed`) reports the changes of other clients; a *gap* is a period whose changes it has lost.
+It covers only the inodes that the mount *watches* (`dfs.mount.cache.interest`).
 Times are those of `time.monotonic`, and `asked_s` is the time at which a reply was requested.
 """
 
@@ -48,7 +49,7 @@ class Freshness:
 
     def __init__(self) -> None:
         self.interest: Interest | None = None  # None if the feed has reported all inodes since its last gap
-        self._tracked_s = math.inf  # since when the feed has had no gap
+        self._tracked_s = math.inf  # since when the feed has had no gap; `inf` while it is down
         self._gap_s = 0.0  # when the feed last failed or resumed
         self._resumed_s = 0.0  # when it last resumed
         self._changed_s: dict[int, float] = {}  # when each inode last changed, also for those without a node
@@ -86,7 +87,10 @@ class Freshness:
         return asked_s >= node.changed_s and asked_s >= node.watched_s and self.is_undisturbed(asked_s, node)
 
     def is_current(self, asked_s: float) -> bool:
-        """Return whether a cached reply may be used. A change of its node removes or updates it in the cache."""
+        """Return whether a cached reply may be used: the feed has been complete since, or the reply is very recent.
+
+        Changes of its node need no check, because they remove or update the reply in the cache.
+        """
         if asked_s < self._gap_s:
             return False
         return asked_s >= self._tracked_s or time.monotonic() - asked_s <= ANSWER_AGE_MAX_S
@@ -110,7 +114,10 @@ class Freshness:
     # --- open files -----------------------------------------------------------------------------------------
 
     def is_content_current(self, asked_s: float, node: Subject) -> bool:
-        """Return whether an open file may still be read at the revision of a reply, from the daemon or its pages."""
+        """Return whether an open file may still be read at the revision of a reply, from the daemon or its pages.
+
+        Only the end of a gap counts here, not its start, so that reads continue during an outage.
+        """
         return asked_s >= node.remote_change_s and asked_s >= node.watched_s and asked_s >= self._resumed_s
 
 
@@ -127,7 +134,7 @@ def is_superseded(revision: Revision, node: Subject) -> bool:
 def may_open_at(asked_s: float, revision: Revision, node: Subject) -> bool:
     """Return whether a file that is not open may be opened at the revision of a reply.
 
-    A commit that ended after the request has taken the file's dirty data with it. Only a new request shows that data.
+    If this mount has committed the file since the request, neither the reply nor the write buffers have that data.
     """
     return asked_s >= node.changed_s and not is_superseded(revision, node)
 
@@ -135,7 +142,8 @@ def may_open_at(asked_s: float, revision: Revision, node: Subject) -> bool:
 def may_keep_pages(cached: Revision, current: Revision, *, is_dirty: bool) -> bool:
     """Return whether the kernel's pages of revision `cached` are valid. Local writes go through them or drop them.
 
-    The status of a dirty file may predate a commit that has ended meanwhile.
+    `current` comes from a status. For a file with uncommitted changes (`is_dirty`), it may be lower than `cached`,
+    because a commit of this mount may have ended since that status was requested.
     """
     if cached == NO_REVISION:
         return False

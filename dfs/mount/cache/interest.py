@@ -5,6 +5,10 @@ feed are numbered; such a number is a *position*.
 
 An inode is registered after a reply about it has arrived, and the feed may have omitted a change in between. The
 registration therefore names a position in the feed that precedes the request, and the leader replays from there.
+For example, the mount has received position 40 when it looks up a file, another client changes the file at 41, and the
+reply arrives. The mount registers the inode with position 40, and so gets change 41.
+
+This module only keeps the books. `dfs.mount.feed` calls `take`, and sends the registrations.
 """
 
 import math
@@ -14,8 +18,8 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Final
 
-POSITIONS_MAX: Final = 1000  # at least 5 s of polls; the reply to an older request is cached only briefly
-ALWAYS: Final = -math.inf  # the feed has omitted no change of the inode
+POSITIONS_MAX: Final = 1000  # remembered, at least 5 s of polls; the reply to an older request is cached only briefly
+ALWAYS: Final = -math.inf  # as a `since_s`: the feed has omitted no change of the inode
 
 
 class Interest:
@@ -28,7 +32,8 @@ class Interest:
         """
         self.feed = feed  # the ID of the leader's feed
         self.watch = 0  # the leader's ID for this set; 0 if it has none
-        # By inode: the feed reports every change that is missing from a reply that was requested at or after this time.
+        # By watched inode: the feed covers the replies that were requested at or after this time. That is, it reports
+        # every change that such a reply lacks.
         self.since_s: dict[int, float] = {}
         self._on_pending = on_pending
         self._lock = threading.Lock()
@@ -44,7 +49,10 @@ class Interest:
             self._positions.append((time.monotonic(), last))
 
     def exclude_running_requests(self) -> None:
-        """Treat the replies to the requests so far as stale, for the inodes that are not watched yet."""
+        """Treat the replies to the requests so far as not covered, for the inodes that are not watched yet.
+
+        This is for a caller that must see all changes now. Their replay for those inodes would come too late.
+        """
         with self._lock:
             self._floor_s = time.monotonic()
 
@@ -70,7 +78,10 @@ class Interest:
                 self._pending += added
 
     def _replay_from(self, asked_s: float) -> float:
-        """Make the next registration start before a request, if possible. Return the time from which it is complete."""
+        """Make the next replay start before a request, and return the `since_s` of the inodes in its reply.
+
+        The result is later than `asked_s` if the request is older than all `_positions`, or was excluded.
+        """
         assert self._lock.locked()
         since_s, position = self._positions[-1]
         if since_s > asked_s:
@@ -97,7 +108,7 @@ class Interest:
             return pending, self._pending_after
 
     def retain(self, inodes: Iterable[int]) -> None:
-        """Stop watching all other inodes."""
+        """Forget all inodes except these. The caller replaces the leader's watch accordingly."""
         with self._lock:
             known = self.since_s
             self.since_s = {inode: known[inode] for inode in inodes if inode in known}

@@ -1,13 +1,18 @@
 """What the daemon knows about the size that the kernel has cached for a file (`i_size`).
 
 The kernel discards a reply with attributes that a write, an invalidation or another reply has overtaken, and the daemon
-cannot tell. So a reply only widens the bounds of that size. They narrow with the events that the kernel always applies:
-a write, the reply to SETATTR, O_TRUNC, and the updates of `dfs.mount.data.page_cache.refresh_size`. Two things need it:
+cannot tell. After replies with the sizes 10 and 20, the kernel may have either. Two decisions depend on that size, and
+each has its own state:
 
-- Buffered reads stop at that size, so it must be exact when a lock is granted (`is_exactly`).
-- `copy_file_range`, `sendfile` and `splice` stop at it even after it has been invalidated. So an open fails with ESTALE
-  if it may be too small (`admit`). The kernel looks the file up again and retries once, and gets no invalidations
-  meanwhile. Opens by overlayfs and fanotify are not always retried, so only another client's change may cause that.
+**Is it exact?** Buffered reads stop at it, so it must be exact when a lock is granted (`is_exactly`). It lies between
+`low` and `high`. A reply only widens these bounds. They narrow with the events that the kernel always applies: a write,
+the reply to SETATTR, O_TRUNC, and the updates of `dfs.mount.data.page_cache.refresh_size`.
+
+**May it be too small?** `copy_file_range`, `sendfile` and `splice` stop at it even after it has been invalidated. So
+`admit` *refuses* an open in that case, with ESTALE, and the kernel looks the file up again and *retries* once. This
+starts a *refresh*, which lasts until `RACE_S` after the last refusal. Meanwhile the kernel gets no invalidations of the
+file, which would make it discard the new size. Opens by overlayfs and fanotify are not always retried, so only another
+client's change may cause a refusal.
 """
 
 import math
@@ -18,7 +23,7 @@ RACE_S: Final = 2.0  # how long after a change or a refusal an invalidation or a
 
 
 class KernelSize:
-    """The size of one regular file, which is between `low` and `high`. Times are those of `time.monotonic`."""
+    """The kernel's size of one regular file. Times are those of `time.monotonic`."""
 
     __slots__ = (
         "_is_confirmed",
@@ -35,19 +40,20 @@ class KernelSize:
     )
 
     def __init__(self) -> None:
-        # The range is empty until the first reply, which creates the kernel's inode.
+        # For `is_exactly`. The range is empty until the first reply, which creates the kernel's inode.
         self.low: float = math.inf
         self.high: float = 0
         self._pending_low = self.low  # `low` once the kernel has processed the reply to the last write
-        self._size: int | None = None  # the kernel's size unless it discarded a reply; None until this daemon's first
-        self._is_confirmed = True  # no reply that raised the size can have been discarded
         self._is_setattr_pending = False  # the kernel may not have processed the reply to the last SETATTR yet
         self._last_thread = 0  # of the last write or SETATTR; the inode lock serializes them
         self._replacing_count = 0  # running blocks of `replacing`
-        # A *refresh* lasts from the refusal of an open until `RACE_S` after the last refusal.
+
+        # For `admit`
+        self._size: int | None = None  # the kernel's size unless it discarded a reply; None until this daemon's first
+        self._is_confirmed = True  # no reply that raised `_size` can have been discarded
         self._refused_s = -math.inf  # when an open was last refused
-        self._wanted_size = 0  # the size at the refusal that began the last refresh
-        self._resent_s = -math.inf  # when a reply first had that size
+        self._wanted_size = 0  # the file's size at the refusal that began the last refresh
+        self._resent_s = -math.inf  # when a reply first had at least that size; `inf` from the refusal until then
 
     def _reset(self, *, low: float, high: float) -> None:
         self.low = low
@@ -80,7 +86,8 @@ class KernelSize:
     def written(self, start: int, end: int, thread: int) -> None:
         """Record a request after which the kernel extends the size by itself, such as a write.
 
-        If it leaves a gap, the kernel hides the gap until the thread has processed the reply.
+        The kernel does so only once the thread has processed the reply. If the write begins beyond the kernel's size,
+        readers miss the bytes before it until then, so `low` rises only with `end_change`.
         """
         if start <= self.low < end:
             self.low = end
@@ -150,17 +157,19 @@ class KernelSize:
     def admit(self, size: int, asked_s: float, *, is_disturbed: bool, is_retry: bool, has_thread_id: bool) -> bool:
         """Return whether a file of `size` bytes may be opened for reading, and otherwise record the refusal.
 
-        `asked_s`: when the request arrived. `is_disturbed`: the change feed has reported the file within `RACE_S`.
-        Without that, the permission check of this open has replaced any discarded reply.
+        A retry is always admitted, because the kernel makes no second one. Any other open is refused if the kernel
+        has not been sent the size, or may have discarded that reply.
 
-        Callers outside the daemon's PID namespace have no thread ID, so their retries cannot be recognized. During a
-        refresh, they are admitted once the size has been sent: each permission check then fetches the current one.
+        `asked_s`: when the request arrived. `is_disturbed`: the change feed has reported the file within `RACE_S`.
         """
         is_refreshing = self.is_refreshing(asked_s)
+        # A caller outside the daemon's PID namespace has no thread ID, by which its retry could be recognized. During
+        # a refresh, its open counts as one if it arrived after the wanted size was sent, or if the file has shrunk.
         is_retry_guessed = is_refreshing and not has_thread_id
         if is_retry_guessed:
             is_retry = self._resent_s < asked_s or size < self._wanted_size
         is_too_small = self._size is not None and self._size < size
+        # Without a recent change or refusal, the permission check of this open has replaced any discarded reply.
         is_in_doubt = not self._is_confirmed and (is_disturbed or is_refreshing)
         if is_retry or not (is_too_small or is_in_doubt):
             if not is_retry_guessed:

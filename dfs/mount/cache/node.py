@@ -8,7 +8,11 @@ A node in a snapshot shares its inode number with the live file, so it is addres
 directory.
 
 Fields that end in `_s` are times of `time.monotonic`. `dfs.mount.cache.freshness` explains how they decide whether a
-cached reply may be used.
+cached reply may be used. `dfs.mount.cache` defines the terms of the change feed.
+
+A node is mostly a record that other modules update: `NodeTable` its names and references, `Nodes` its listing and the
+times of its changes, and the request handlers the rest. A *slot* locates a record in the handover state, from which the
+next daemon restores the nodes after a restart.
 """
 
 import math
@@ -25,7 +29,7 @@ from dfs.mount.status import NO_REVISION, LastRecord, is_growing
 from dfs.net.parts import FileStatus, Kind
 from dfs.net.stamps import VERSION_INFIX
 
-YOUNG_S: Final = 5.0  # the longest life of a scratch file; see `NodeTable.is_scratch`
+YOUNG_S: Final = 5.0  # a file that is deleted this soon after its creation may skip the trash (`NodeTable.is_scratch`)
 _ST_INO_MASK: Final = (1 << 64) - 1
 
 # Shared by all nodes that need none of their own, and never modified:
@@ -129,12 +133,13 @@ class Node:
         self.kind = kind
         self.path = paths.at_inode(inode)  # for requests to the masters
         self.is_in_snapshot = False  # also true for a `.snapshot` directory
-        self.salt = 0  # gives each snapshot its own st_ino values; otherwise `cp` would refuse to copy a file back
+        # XORed into st_ino in a snapshot. Otherwise `cp` would take a file for its live version, and refuse to copy it.
+        self.salt = 0
         self.references = 0  # the kernel's lookup count
         self.replied_s = time.monotonic()  # the kernel has had no reply about it since then
         self.slot: int | None = None  # of its record in the handover state
         self.created_s: float | None = None  # if this mount created it
-        self.has_replaced = False  # it has taken the name of another file
+        self.has_replaced = False  # it has taken the name of another file, so it never skips the trash
 
         # Names
         self.parent = parent
@@ -142,10 +147,10 @@ class Node:
         self.aliases: tuple[tuple[Node, str], ...] = ()  # other cached names, oldest first
         self.alias_ids: tuple[tuple[int, str], ...] = ()  # the same, as the handover state has them
         self.aliases_checked = -1  # `NodeTable._lost_names` when all its names were last known to be current
-        # Saves the handlers from checking its names again: a path that they have accepted, or the link count and ctime
-        # at which they have verified the names of a hard-linked file.
+        # The result of the handlers' last check that its cached names are not stale, which saves repeating the check:
+        # the path that the masters had for it, the (link count, ctime) of a hard-linked file, or "" for no result.
         self.validated: str | tuple[int, int] = ""
-        self.unnamed_s = math.inf  # when the invalidation of its dentry was queued, unless it was looked up since
+        self.unnamed_s = math.inf  # when the invalidation of its dentry was queued; `inf` again after a lookup
 
         # Attributes
         self.attributes_s = NEVER  # the request time of the status from which `inherited_gid` and `acls` come
@@ -169,7 +174,7 @@ class Node:
         self.pages_s = NEVER  # the request time of the status that last confirmed `cached_revision`
         self.paged_s = NEVER  # when the kernel last read into the page cache
         self.last_record: LastRecord | None = None  # that this mount has appended
-        self.touched_s = -math.inf  # when this mount last updated the mtime for such a record
+        self.touched_s = -math.inf  # when this mount last updated the mtime at the masters for an appended record
 
         # Directories
         self.children = {} if kind is Kind.DIRECTORY else _NO_CHILDREN
@@ -178,6 +183,7 @@ class Node:
         self.listing: Listing | None = None
         self.changes = 0  # counts changes of its entries; a listing requested before one is stale
         self.listed_s = 0.0  # when the kernel began to cache its entries
+        # From these four, `dfs.mount.handlers.names` decides whether to fetch a listing instead of a single name.
         self.is_large = False  # it has more than one page of entries
         self.lookup_s = 0.0  # when the last lookup in it arrived
         self.lookup_name = ""  # the name in that lookup
@@ -185,16 +191,19 @@ class Node:
 
     @property
     def is_in_trash(self) -> bool:
-        """Whether it is at or below `.snapshot/.snapshot`. The change feed omits that, so the daemon caches nothing."""
+        """Whether it is at or below `.snapshot/.snapshot`, whose subdirectory `trash` shows deleted entries.
+
+        The change feed does not report changes there, so the daemon caches nothing.
+        """
         return self.is_in_snapshot and VERSION_INFIX in f"{self.path}/"
 
     def may_be_cached(self) -> bool:
         """Return whether the kernel may cache the attributes, and so needs invalidations."""
-        if self.is_in_trash:  # any deletion can take a name in a `trash`, and any write can make a file private
+        if self.is_in_trash:
             if self.kind is not Kind.DIRECTORY:
-                return False
+                return False  # a write through a hard link or a descriptor restricts a deleted file to its owner
             parent_name = self.path.split("/")[-2]
-            return parent_name != paths.TRASH_NAMES[-1]
+            return parent_name != paths.TRASH_NAMES[-1]  # directly in `trash`, a later deletion can take its name
         return not (self.is_uncached or self.kernel_size.is_refreshing(time.monotonic()))
 
     def names(self) -> list[tuple[Node, str]]:

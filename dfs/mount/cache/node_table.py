@@ -7,7 +7,10 @@ is absent. Both are written to the handover state, from which the next daemon re
 File handles contain node IDs, so an ID never refers to two files, even across mounts. A *durable* ID derives from the
 inode number. A node in a snapshot gets a random ID that ends with the node.
 
-The mount uses the subclass `dfs.mount.cache.nodes.Nodes`, which adds the cached metadata under the same lock.
+The table also decides which deleted files were temporary (`is_scratch`), because that depends on the history of names.
+
+`dfs.mount.cache` defines the shared terms. The mount uses the subclass `dfs.mount.cache.nodes.Nodes`, which adds the
+cached metadata under the same lock.
 """
 
 import itertools
@@ -31,7 +34,7 @@ from dfs.net.parts import FileStatus, Kind
 from dfs.runtime.clock import random_fraction
 
 ABSENT_MAX: Final = 1000  # long-lived negative dentries per directory
-VACATED_MAX: Final = 4096  # remembered names whose next file replaces an earlier one
+VACATED_MAX: Final = 4096  # remembered vacated names; see `NodeTable.is_scratch`
 RANDOM_BASE: Final = 1 << 60  # the lowest random node ID
 DURABLE_BASE: Final = 1 << 61  # a durable node ID is this plus the inode
 DURABLE_END: Final = 1 << 62
@@ -44,10 +47,10 @@ def durable_inode(node_id: int) -> int:
 
 
 class NodeTable:
-    """Thread-safe. Times are those of `time.monotonic`; `asked_s` is when a reply was requested from the masters."""
+    """The nodes of one mount, by node ID and by inode. Thread-safe."""
 
     def __init__(self, root: FileStatus, handover: HandoverState | None = None, *, is_successor: bool = False) -> None:
-        """Restore the nodes of the previous daemon from `handover`, if there are any."""
+        """Restore the nodes in `handover`, if there are any. A *successor* has taken over from an earlier daemon."""
         self.root = Node(ROOT, parent=None, name=root.path, kind=root.kind, inode=root.inode)
         self.root.known_ctime_us = root.ctime_us
         self.unlinked: set[Node] = set()  # removed by this mount and still referenced, as by an O_PATH descriptor
@@ -59,9 +62,10 @@ class NodeTable:
         self._nodes = {ROOT: self.root}  # by node ID
         self._by_inode: dict[int, Node] = {}  # the nodes outside the snapshots
         self._absent_count = 0  # long-lived negative dentries in all directories
-        self._lost_names = 0  # how often any node has lost a name
+        self._lost_names = 0  # how often any node has lost a name; while it is unchanged, all aliases stay current
         self._vacated: OrderedDict[tuple[int, str], bool] = OrderedDict()  # by directory ID and name, oldest first
-        # A successor does not know the vacated names, so its first files may replace others.
+        # No file that was created before this time skips the trash. A successor does not know which names were vacated,
+        # so its first files may replace others.
         self._scratch_since_s = young_until_s(time.monotonic()) if is_successor else -math.inf
         with self._lock:
             self._bind_root()
@@ -115,12 +119,12 @@ class NodeTable:
             node = parent.children.get(name)
             if node is not None and node.inode == status.inode and node.kind is status.kind:
                 node.references += 1
-                # The check for stale paths uses the most recent name of a symbolic link.
+                # `StaleRetries.check_path` needs the name by which the kernel has last reached a symbolic link.
                 if status.link and (node.parent is not parent or node.name != name):
                     self._link(parent, name, node)
                     self._save(node)
                 elif node.slot is not None:
-                    self._handover.records.set_extra(node.slot, node.references)
+                    self._handover.records.set_extra(node.slot, node.references)  # saves only the count
             else:  # the name is new, or it refers to another file now
                 is_in_snapshot = parent.is_in_snapshot or name == paths.SNAPSHOTS
                 node = None if is_in_snapshot else self._by_inode.get(status.inode)
@@ -174,7 +178,7 @@ class NodeTable:
     def _add(self, parent: Node | None, name: str, status: FileStatus, *, is_in_snapshot: bool = False) -> Node:
         """Create a node without references, and give it an ID and a request path."""
         node_id = DURABLE_BASE + status.inode
-        if is_in_snapshot or node_id in self._nodes:
+        if is_in_snapshot or node_id in self._nodes:  # a node that `_index` has displaced may still have the ID
             node_id = next(self._random_ids)
         node = Node(node_id, parent, name, status.kind, status.inode)
         if status.kind is Kind.DIRECTORY:
@@ -195,7 +199,7 @@ class NodeTable:
         """Make the change feed report a node. Every new node needs this."""
         assert self._lock.locked()
         if node.is_in_trash and node.kind is Kind.DIRECTORY:
-            node.watched_s = math.inf  # the kernel caches it as briefly as while the feed is down
+            node.watched_s = math.inf  # the feed never reports the trash, so the kernel caches it only briefly
         elif (interest := self.freshness.interest) is not None:
             node.watched_s = interest.add(node.inode, asked_s, is_new=is_new)
 
@@ -241,7 +245,11 @@ class NodeTable:
             self._index(root)
 
     def _index(self, node: Node) -> None:
-        """Make a node the one of its inode. The root can take the inode of another node, which then becomes stale."""
+        """Enter a node in `_by_inode`.
+
+        After `rebind_root`, the root can have the inode of another node, as when a subdirectory has been moved to the
+        mounted path. The root then wins, and the requests for the other node fail with ESTALE.
+        """
         displaced = self._by_inode.get(node.inode)
         if displaced is self.root:
             node.path = NOWHERE
@@ -276,12 +284,13 @@ class NodeTable:
         self.unlinked.discard(node)
 
     def _make_alias(self, node: Node, new_parent: Node, new_name: str) -> None:
-        """Turn the most recent name of a node into an alias, before it gets another."""
+        """Turn the most recent name of a node into an alias (a further hard link), before it gets another."""
         assert self._lock.locked()
         is_new_name = new_parent.children.get(new_name) is not node
         are_names_current = node.aliases_checked == self._lost_names
         if is_new_name and are_names_current and node.parent is not None:
-            node.aliases += ((node.parent, node.name),)  # checking all names for each new link would be quadratic
+            # No alias needs to be removed. Checking them all for each new link, as below, would take quadratic time.
+            node.aliases += ((node.parent, node.name),)
             node.alias_ids += ((node.parent.id, node.name),)
             return
         other_names = [known for known in node.names() if known != (new_parent, new_name)]
@@ -309,9 +318,12 @@ class NodeTable:
     def is_scratch(self, node: Node) -> bool:
         """Return whether a file skips the trash: it is young and has replaced nothing, like a temporary file.
 
-        A file replaces another if it is renamed over it, exchanged with it, or given a name that was *vacated*. The
-        rename of any other file vacates its name, and so does the deletion of a file that is not young. If every
-        deletion did, one slow step would send all later lock files of that name to the trash.
+        A file replaces another if it is renamed over it, exchanged with it, or given a name that was *vacated*, as when
+        an editor renames `a` to `a~` and writes a new `a`. A name is vacated by the rename of a file that is not
+        scratch, and by the deletion of one that is not young.
+
+        The deletion of a young file vacates nothing, even if that file is not scratch. Otherwise, once one lock file
+        had lived too long, each later one of that name would replace the one before, and go to the trash.
         """
         if not node.is_young or node.has_replaced:
             return False
@@ -332,7 +344,7 @@ class NodeTable:
                 return False
             if directory.is_in_trash or name == paths.SNAPSHOTS:
                 return False
-            is_forgotten = directory.absent is NO_NAMES
+            is_forgotten = directory.absent is NO_NAMES  # set by `_remove`
             if is_forgotten or len(directory.absent) >= ABSENT_MAX:
                 return False
             if name not in directory.absent:

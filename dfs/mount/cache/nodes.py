@@ -5,7 +5,7 @@ the names and the metadata in one step. A change by this mount updates the cache
 by another client, which the change feed reports, discards them.
 
 Each cached reply keeps `asked_s`, the time at which it was requested from the masters. `dfs.mount.cache.freshness`
-decides from that time whether the reply may be stored and used.
+decides from that time whether the reply may be stored and used. `dfs.mount.cache` defines the other shared terms.
 """
 
 import time
@@ -29,7 +29,7 @@ __all__ = ["NOWHERE", "NO_ACLS", "Listing", "Node", "Nodes", "durable_inode"]
 LISTED_MAX: Final = 100_000  # entries in all cached listings, about 50 MiB
 CACHED_MAX: Final = 10_000  # nodes with a cached status, about 500 bytes each
 _NO_STATUS: Final = (None, NEVER)  # in place of a cached status and its `asked_s`
-_SNAPSHOT_EVENTS: Final = 0  # the inode to watch for the creation and removal of snapshots
+_SNAPSHOT_EVENTS: Final = 0  # the change feed reports the creation and removal of any snapshot under this inode
 
 
 class Nodes(NodeTable):
@@ -73,13 +73,17 @@ class Nodes(NodeTable):
                 self._store(node, status, asked_s)
 
     def cache_change(self, node: Node, status: FileStatus, asked_s: float) -> None:
-        """Cache the result of a local change that began at `asked_s`, and invalidate all earlier requests."""
+        """Cache the result of a local change that began at `asked_s`, and make the replies to earlier requests stale.
+
+        The replies to two concurrent changes can arrive in either order, so the status with the later ctime stays.
+        """
         with self._lock:
             cached, _ = self._statuses.get(node.id, _NO_STATUS)
             node.changed_s = time.monotonic()
             is_undisturbed = self.freshness.is_undisturbed(asked_s, node)
             is_latest = is_undisturbed and (cached is None or status.ctime_us >= cached.ctime_us)
             if is_latest:
+                # If the feed has covered the whole call, the status counts as requested now.
                 valid_at_s = node.changed_s if self.freshness.is_tracked(asked_s) else asked_s
                 self._store(node, status, valid_at_s)
             elif not is_undisturbed or (cached is not None and is_set_back(status.ctime_us, cached.ctime_us)):
@@ -104,7 +108,7 @@ class Nodes(NodeTable):
             return
         previous, _ = self._statuses.pop(node.id, _NO_STATUS)
         if isinstance(previous, GrowingStatus) and previous.version == status.version:
-            status = growing(status)  # the tail stays open until the revision changes
+            status = growing(status)  # the file takes record appends until its revision changes
         self._statuses[node.id] = status, asked_s
         if len(self._statuses) > CACHED_MAX:
             oldest_id = next(iter(self._statuses))
@@ -157,10 +161,10 @@ class Nodes(NodeTable):
             self._add_entry(parent, name, status)
 
     def entry_removed(self, parent: Node, name: str, changed_us: int = 0) -> None:
-        """Update the caches for an entry that this mount has removed. `changed_us` is the new time of `parent`."""
+        """Update the caches for an entry that this mount has removed. `changed_us`: the new ctime of `parent`, or 0."""
         with self._lock:
             removed = self._remove_entry(parent, name, changed_us)
-            if removed is None or not removed.is_young:
+            if removed is None or not removed.is_young:  # `is_scratch` explains which names are vacated
                 self._vacate(parent, name)
             if removed is not None:
                 self._record_unlink(removed)
@@ -168,7 +172,8 @@ class Nodes(NodeTable):
     def entry_moved(self, parent: Node, name: str, new_parent: Node, new_name: str, status: FileStatus) -> Node | None:
         """Update the caches for a rename by this mount. Idempotent.
 
-        Return the renamed node, or None if the kernel had cached a different file under the old name.
+        `status` is that of the renamed file. Return its node, or None if the kernel had cached no file or a different
+        one under the old name.
         """
         with self._lock:
             source = self._remove_entry(parent, name, status.ctime_us)
@@ -206,7 +211,7 @@ class Nodes(NodeTable):
     def _add_exchanged(self, parent: Node, name: str, node: Node | None) -> None:
         """Record one of the two entries after an exchange. `node` is None if the kernel has not cached its file."""
         if parent.listing is not None:
-            parent.listing.entries[name] = None
+            parent.listing.entries[name] = None  # the name exists, but its status must be fetched
         if node is not None:
             node.has_replaced = True
             self._link(parent, name, node)
@@ -287,7 +292,7 @@ class Nodes(NodeTable):
                 inodes.append(_SNAPSHOT_EVENTS)
             if interest is self.freshness.interest:
                 interest.retain(inodes)
-            else:
+            else:  # the first since a gap; without an interest, the feed has reported all inodes
                 interest.since_s = dict.fromkeys(inodes, ALWAYS)
                 self.freshness.interest = interest
             return inodes

@@ -1,10 +1,13 @@
-"""Invalidates all of the kernel's caches after a gap in the change feed, without delaying the feed.
+"""Invalidates all of the kernel's caches after the change feed has lost changes (a *gap*), without delaying the feed.
 
 The kernel has one notification for this, `FUSE_NOTIFY_INC_EPOCH`, but it discards dentries instead of expiring them.
-That detaches the mounts below this one. So each node needs its own notifications.
+That detaches the mounts below this one. So each node needs its own notifications, and a *sweep* sends them.
 
-A *sweep* sends them. A supervising thread queues the nodes of each sweep when it is due, and starts the sender threads.
-A notification can block on the lock of a directory, so the supervisor adds a sender whenever the others are stalled.
+A sweep has a cutoff time, `since_s`. It skips the closed files and the existing names that the kernel last got in a
+reply before then (`Node.replied_s`): the caller knows that those have expired, or were invalidated already.
+
+A supervising thread queues the nodes of each sweep when it is due, and starts the sender threads. A notification can
+block on the lock of a directory, so the supervisor adds a sender whenever the others are stalled.
 """
 
 import math
@@ -28,7 +31,7 @@ class _Request(NamedTuple):
     """A sweep that has not been queued yet."""
 
     due_s: float
-    since_s: float  # the earliest reply that it must invalidate
+    since_s: float  # its cutoff
 
 
 class Sweeper:
@@ -38,19 +41,23 @@ class Sweeper:
         self._nodes = nodes
         self._notify = notify
         self._lock = threading.Lock()
-        self._since_s = math.inf  # the earliest reply that the pending work must invalidate
-        # The pending work, as ordered sets, which are sent in this order. A lookup also refreshes attributes, so the
-        # last set matters only for files that are reached without a name, as through an O_PATH descriptor.
-        self._in_use: dict[Node, None] = {}  # directories and open files, for their attributes
-        self._directories: dict[Node, None] = {}  # for their dentries
-        self._other_files: dict[Node, None] = {}  # for their attributes
+        # The pending work is three sets of nodes (the keys of these dictionaries), the most urgent first. A sender
+        # takes from a set only if those above it are empty.
+        self._in_use: dict[Node, None] = {}  # directories and open files, whose attributes are to be invalidated
+        self._directories: dict[Node, None] = {}  # directories, whose dentries are to be invalidated
+        # Closed files, whose attributes are to be invalidated. The lookup after an expired dentry refreshes them too,
+        # so this matters only for a file that is reached without a name, as through an O_PATH descriptor.
+        self._other_files: dict[Node, None] = {}
+        # The cutoff for the dentries of `_directories`, which are selected only when they are sent. Sweeps that overlap
+        # share the sets, so this is the earliest of their cutoffs.
+        self._since_s = math.inf
         self._requests: list[_Request] = []
         self._is_running = False  # whether a thread supervises the work
         self._sender_count = 0
         self._sent_s = 0.0  # when a sender last made progress
 
     def sweep(self, since_s: float, delay_s: float = 0.0) -> None:
-        """Invalidate all directories, and the files that are open or were in a reply at or after `since_s`."""
+        """Start a sweep with the cutoff `since_s` after `delay_s`. This blocks only if no thread can be started."""
         with self._lock:
             self._requests.append(_Request(due_s=time.monotonic() + delay_s, since_s=since_s))
             if self._is_running:
@@ -117,7 +124,7 @@ class Sweeper:
                 self._sent_s = time.monotonic()
 
     def _take_work(self) -> Iterator[Notification] | None:
-        """Take the notifications of one node. If there is no work, the calling sender must end.
+        """Take the notifications of one node. Without work, return None and count the calling sender as ended.
 
         The result is a generator, so its code runs outside the lock.
         """
@@ -135,7 +142,7 @@ class Sweeper:
             return None
 
     def _dentries(self, directory: Node) -> Iterator[Notification]:
-        """Yield the invalidations of the dentries in a directory."""
+        """Yield the invalidations of a directory's negative dentries, and of the others from the cutoff on."""
         absent = self._nodes.take_absent(directory) if directory.absent else ()
         present = [name for name, node in directory.children.copy().items() if node.replied_s >= self._since_s]
         for name in (*absent, *present):

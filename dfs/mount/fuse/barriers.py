@@ -1,14 +1,16 @@
 """Holds back path resolution in a directory until the invalidations that were queued for it have reached the kernel.
 
-A request that changes a directory may find that another client has changed it before. The dentries of that earlier
-change must be invalidated before any process acts on the later one. But the request holds the kernel's lock of the
-directory, which the invalidation of a dentry needs too, so the request cannot wait for it.
+A request that changes a directory may find that another client has changed it before. For example, that client has
+replaced `data` and removed `lock`, and a process here now creates `lock`. It must not go on to use the old `data`, so
+that dentry (cached name) must be invalidated first. But the request holds the kernel's lock of the directory, which the
+invalidation of a dentry needs too, so the request cannot wait for it.
 
 Instead, the request raises a *barrier* and invalidates the directory's attributes, which needs no lock. The kernel
 checks the permissions of each directory of a path before it uses a dentry there, so it sends GETATTR. That request
 waits until the invalidations have been sent, which lowers the barrier.
 
-A process that already holds the lock checks the permissions too. It must not wait, or no invalidation can be sent.
+A process that already holds the lock sends such a GETATTR too. It must not wait, or no invalidation can be sent. The
+request does not say which case applies, so the limit of the wait depends on what is known about the caller.
 
 A path resolution is recognized by `link_path_walk` in the caller's /proc/PID/stack. Reading that needs CAP_SYS_ADMIN in
 the initial user namespace. Without it, the order is certain only for the thread that made the change.
@@ -30,8 +32,8 @@ POLL_S: Final = 0.002
 # How long a GETATTR waits, by what is known about its caller:
 RESOLVING_WAIT_S: Final = 30.0  # it is resolving a path, so it holds no lock
 RAISER_WAIT_S: Final = 2.0  # it has raised the barrier, so it has released the lock, unless it is overlayfs
-UNKNOWN_WAIT_S: Final = 0.1
-WAITERS_MAX: Final = 32  # the other request threads must be free to serve the holder of the lock
+UNKNOWN_WAIT_S: Final = 0.1  # it may hold the lock
+WAITERS_MAX: Final = 32  # further GETATTRs do not wait, so that threads remain to serve the holder of the lock
 PATH_WALK: Final = b"link_path_walk"  # the kernel function that resolves a path; its name is no stable interface
 _NO_THREAD: Final = -1  # matches no caller, not even one outside the PID namespace, whose thread ID is 0
 
@@ -40,9 +42,12 @@ log = get_logger(__name__)
 
 @dataclass(slots=True)
 class _Barrier:
+    """The barrier in one directory."""
+
     is_lowered: Event
     raiser: int  # the thread whose request has raised it
-    # The thread of the last LOOKUP. It may hold the lock, under which the creation of an entry sends one.
+    # The thread of the last LOOKUP in the directory. The kernel sends one under the lock before it creates an entry, so
+    # the next GETATTR of this thread waits only if it is seen to resolve a path.
     looking_up: int = _NO_THREAD
 
 

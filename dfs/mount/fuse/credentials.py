@@ -3,9 +3,10 @@
 A request carries at most the uid and the primary gid. The rest comes from /proc, which is read only when the answer
 matters. If the process is not visible there, root has all capabilities and a user has no supplementary groups.
 
-With `Feature.ALLOW_IDMAP`, only a request that creates an inode has IDs: those that the inode gets. For any other, they
-come from /proc too, and a process that is not visible is an unknown user without privileges. /proc shows host IDs. They
-differ from the IDs of inodes if the caller uses an ID-mapped mount; see `_host_id`.
+A Kubernetes pod with a user namespace sees its volume through an *ID-mapped mount*: its root may be UID 100000 on the
+host, and own the inodes with UID 0. If the mount permits that (`Feature.ALLOW_IDMAP`), only a request that creates an
+inode has IDs: those that the inode gets. Any other has `NO_ID`, and its IDs come from /proc too; a process that is not
+visible is then an unknown user without privileges. /proc shows host IDs, so `_host_id` converts those of inodes.
 """
 
 import os
@@ -98,7 +99,7 @@ def _host_uid(caller: Header) -> int:
     if caller.uid != NO_ID:
         return caller.uid
     uids = _status_field(caller.pid, "Uid")
-    return int(uids[-1]) if uids else NO_ID
+    return int(uids[-1]) if uids else NO_ID  # the line has the real, effective, saved and file system UID
 
 
 def _is_user(caller: Header, uid: int) -> bool:
@@ -129,8 +130,9 @@ def _is_effective(caller: Header, capability: int) -> bool:
 def _host_id(caller: Header, map_name: str, inode_id: int) -> int | None:
     """Return the host ID as which the caller's mount shows an inode's UID or GID, or None if it is unmapped.
 
-    A request does not name its mount. A container runtime maps either all volumes of a pod or none, and uses the pod's
-    user namespace for that. The result is wrong for a process in a further namespace inside such a pod.
+    A request does not name its mount, so if the caller has any ID-mapped dfs mount, the map of its user namespace
+    (`map_name`) is applied. That works because a container runtime maps either all volumes of a pod or none, with the
+    pod's namespace. The result is wrong for a process in a further namespace inside such a pod.
     """
     with suppress(OSError):
         mapped = _mapped_id(read_proc(caller.pid, map_name), inode_id)

@@ -3,8 +3,9 @@
 FUSE has no notification that sets a size. `extend` raises it as the side effect of another notification, and `refetch`
 makes the kernel ask for it. Both wait for running requests, so no request thread calls them.
 
-Replies cannot lower the size safely. Holding back WRITE replies until a short READ is answered would deadlock on a page
-that a write keeps locked. Failing an overtaken READ would give programs EIO, because the kernel retries only readahead.
+A short reply to READ also lowers the size, but is not used, because it races with writes. Holding back WRITE replies
+until the READ is answered would deadlock on a page that a write keeps locked. Failing a READ that a write has overtaken
+would give programs EIO, because the kernel retries only readahead.
 """
 
 import errno
@@ -52,8 +53,8 @@ class InodeSizes:
     def extend(self, node: int, size: int) -> None:
         """Raise the size to at least `size`, with a notification that stores the last byte in the page cache.
 
-        The kernel extends the file before it copies the byte. The copy is made to fail, because it could overwrite a
-        concurrent write, or a modified page of a mapping.
+        The kernel extends the file before it copies the byte. The copy could overwrite a concurrent write, or a
+        modified page of a mapping, so the byte is in unreadable memory, and the copy fails with EFAULT.
         """
         with mmap.mmap(fileno=-1, length=1, prot=_PROT_NONE) as page, memoryview(page) as unreadable:
             try:

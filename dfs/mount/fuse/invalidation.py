@@ -16,7 +16,7 @@ from dfs.system.waits import Event
 SENDERS_MAX: Final = 8  # queues that are served concurrently
 WAITING_MAX: Final = 10_000  # queued notifications; beyond this, the change feed waits
 
-Notification = list[bytes | bytearray | memoryview]
+Notification = list[bytes | bytearray | memoryview]  # the buffers of one message to the kernel
 log = get_logger(__name__)
 
 
@@ -26,8 +26,8 @@ class Invalidator:
     def __init__(self, notify: Callable[[Notification], None]) -> None:
         self._notify = notify
         self._lock = threading.Lock()
-        # By the node ID of a directory, while it has a sender. A queue has notifications, keyed by their bytes so that
-        # duplicates collapse, and the events of `marks`, keyed by themselves.
+        # By the node ID of a directory; a queue exists exactly while a sender is assigned to it. It is a dictionary in
+        # order of arrival, so that duplicates collapse. A notification is keyed by its bytes, and a mark by itself.
         self._queues: dict[int, dict[bytes | Event, Notification | Event]] = {}
         self._count = 0  # of the items in all queues
         self._is_closed = False
@@ -52,7 +52,7 @@ class Invalidator:
             self._notify(notification)
 
     def marks(self) -> dict[int, Event]:
-        """Return an event for each queue, which is set when the notifications that it has now have been sent."""
+        """Append a *mark* to each queue: an event that its sender sets on reaching it. Return them by directory."""
         with self._lock:
             marks = {directory: Event() for directory in self._queues}
             for directory, mark in marks.items():

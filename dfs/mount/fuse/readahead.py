@@ -12,7 +12,7 @@ WINDOWS_KIB: Final = (2048, 1024, 512)  # the largest is two concurrent read req
 
 
 def window_kib(efficient_size: int) -> int:
-    """Return the readahead for a client whose shortest efficient request has `efficient_size` bytes."""
+    """Return the readahead. `efficient_size` is the shortest efficient request in bytes; it grows with the speed."""
     fitting = [kib for kib in WINDOWS_KIB if kib * 1024 <= efficient_size]
     return max(fitting, default=min(WINDOWS_KIB))
 

@@ -23,7 +23,10 @@ _libc: Final = ctypes.PyDLL(None, use_errno=True)
 
 
 class Standby:
-    """Any number of threads may `wait`. The caller serializes the other methods."""
+    """An epoll set with a timer, and with the FUSE device while that is armed.
+
+    Any number of threads may `wait`. The caller serializes the other methods.
+    """
 
     def __init__(self, device: int) -> None:
         self._device = device
@@ -49,8 +52,9 @@ class Standby:
 
     def disarm(self) -> None:
         """Cancel the wake-up, unless it has happened."""
-        if self._is_device_armed:  # an empty event mask would not do: FUSE wakes pollers regardless of their mask
+        if self._is_device_armed:
             self._is_device_armed = False
+            # Remove the device instead of clearing its event mask: FUSE wakes pollers regardless of their mask.
             _libc.epoll_ctl(self._epoll.fileno(), _EPOLL_CTL_DEL, self._device, None)
         else:
             _libc.timerfd_settime(self._timer, 0, _TIMER_STOPPED, None)

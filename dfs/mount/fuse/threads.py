@@ -6,9 +6,10 @@ is vacant. A handler may therefore block in any way, without announcing it.
 
 One user's requests get only a share of the threads, so that those which wait for an unavailable file delay nobody else.
 
-Idle threads wait in the `Standby`, which wakes one of them if it is armed.
+Idle threads wait in the `Standby`. While it is *armed*, it wakes one of them at the next request or after a short time.
 
-Invariants: the standby is armed exactly while the role is vacant, and a request is queued only while a limit applies.
+Invariants: the standby is armed exactly while the role is vacant, and a request is queued only while its user, or the
+whole pool, is at the limit of threads.
 """
 
 import threading
@@ -20,7 +21,7 @@ from dfs.mount.fuse.standby import Standby
 from dfs.runtime.log import get_logger
 
 THREADS_MAX: Final = 256  # that handle requests; another one reads, and queues further requests
-USER_THREADS_MAX: Final = 64  # the same for the requests of one UID
+USER_THREADS_MAX: Final = 64  # that handle the requests of one UID
 
 log = get_logger(__name__)
 
@@ -47,7 +48,10 @@ class RequestThreads:
             self._start_thread()
 
     def end(self) -> None:
-        """Make each thread exit once it is idle. Only the reader calls this, and then returns from `serve`."""
+        """Make each thread exit once it is idle. Only the reader calls this, and then returns from `serve`.
+
+        It keeps its role, so no other thread reads again. Each thread that exits wakes the next idle one.
+        """
         with self._lock:
             self._has_ended = True
 
@@ -160,6 +164,6 @@ class RequestThreads:
         with self._lock:
             self._thread_count -= 1
             if self._thread_count:
-                self._standby.arm_timer()  # the next idle thread exits too
+                self._standby.arm_timer()  # wakes the next idle thread, which exits too
             else:
                 self._standby.close()
