@@ -3,6 +3,9 @@
 `MountClient` is built on the core of the client library. What a mount needs beyond the library, such as waiting out an
 outage, deferring a change or fencing it, is added by *interceptors* (dfs.client.rpc.interceptors). Each of them wraps
 the requests to the masters, so the operations here only build a message and unpack its reply.
+
+The package docstring defines the terms of the replay. A file has an *open tail* while records are being appended to it.
+The masters then know only its *sealed* part, and the chunk servers know the size of the rest.
 """
 
 import contextlib
@@ -80,7 +83,7 @@ class Space(NamedTuple):
 
 
 class _RecordedLocation:
-    """Answers `Locate` for a file in the write-back queue, from a known reply."""
+    """Stands in for the masters when a file in the write-back queue is opened: it answers `Locate` with `reply`."""
 
     def __init__(self, reply: m.LocateReply) -> None:
         self._reply = reply
@@ -207,7 +210,7 @@ class MountClient:
     def list_page(self, path: str, after: str, *, is_patient: bool = True) -> m.ListDirectoryReply:
         """Return one page of the entries of a directory that follow the name `after`.
 
-        Unless `is_patient`, raise `Overloaded` instead of waiting for another mount's unsent changes.
+        If another mount has unsent changes there, wait for them, or with `is_patient=False` raise `Overloaded`.
         """
         request = m.ListDirectory(path, after, m.LIST_LIMIT_MAX)
         deadline = Deadline.after(self.core.timeout_s)
@@ -224,7 +227,8 @@ class MountClient:
     def open_range(self, path: str, wanted: range, *, retain: bool = False) -> DfsFile:
         """Open the current revision of a file, and locate the byte range `wanted`.
 
-        Without `retain`, reading another range raises `Conflict` once the file has changed.
+        With `retain`, the leader keeps this revision available while the file changes. Otherwise, reading another range
+        raises `Conflict` once it has changed.
         """
         return self.waits.repeat(self._open_range, path, wanted, retain=retain)
 
@@ -241,7 +245,10 @@ class MountClient:
     def changes_since(
         self, feed: int, after: int, wait_ms: int, timeout_s: float, watch: int = 0
     ) -> m.FollowChangesReply:
-        """Wait for changes by other clients after the sequence number `after` of a feed."""
+        """Wait for changes by other clients after the sequence number `after` of the change feed (dfs.mount.feed).
+
+        A `watch` from `watch_inodes` limits them to its inodes.
+        """
         message = m.FollowChanges(feed, after, session=self.core.calls.session_id, wait_ms=wait_ms, watch=watch)
         return self.core.masters.call(message, m.FollowChangesReply, Deadline.after(timeout_s), is_patient=False)
 
@@ -249,7 +256,7 @@ class MountClient:
         self, feed: int, after: int, watch: int, inodes: Iterable[int], timeout_s: float, *, is_new: bool = False
     ) -> m.FollowChangesReply:
         """Add inodes to a watch and return their changes since `after`, or replace the watch if `is_new`."""
-        ranges, shift = coarsened(set(inodes))
+        ranges, shift = coarsened(set(inodes))  # the distinct values of `inode >> shift`
         message = m.WatchInodes(
             feed=feed,
             after=after,
@@ -270,7 +277,8 @@ class MountClient:
         free_size = room_left // replication
         inodes = status.space.inode_limit
         free_inodes = inodes - status.space.inode_count
-        with contextlib.suppress(*GONE, errors.AccessDenied):  # a released file, or an ancestor of the key's grants
+        # No quota is reported if the file is gone, or if the access key has rights only below the path.
+        with contextlib.suppress(*GONE, errors.AccessDenied):
             for quota in self._quotas.effective(path):
                 if quota.stored_size:
                     quota_size = quota.stored_size // replication
@@ -307,7 +315,7 @@ class MountClient:
         return self.core.change(lambda call: m.Link(call, source, target), m.StatReply).status
 
     def rename_with_whiteout(self, source: str, target: str, owner: tuple[int, int], *, overwrite: bool) -> FileStatus:
-        """Rename an entry and leave a whiteout in its place, atomically; return the new status of `target`."""
+        """Rename an entry and leave an overlayfs whiteout in its place, atomically; return the status of `target`."""
         reply = self.core.change(
             lambda call: m.Rename(call, source, target, overwrite=overwrite, whiteout=owner), m.StatReply
         )
@@ -322,7 +330,11 @@ class MountClient:
         return self.core.change(lambda call: m.Concat(call, target, tuple(sources), keep_sources), m.StatReply).status
 
     def unlink(self, path: str, scratch_inode: int = 0) -> m.DeleteReply:
-        """Remove a name. With `scratch_inode`, skip the trash, or raise `Conflict` if the name has another inode."""
+        """Remove a name.
+
+        `scratch_inode` is the inode of a temporary file that need not go to the trash. If it is given, and the name now
+        has another inode, raise `Conflict`.
+        """
         is_scratch = bool(scratch_inode)
         return self.core.change(
             lambda call: m.Delete(call, path, skip_trash=is_scratch, inode=scratch_inode), m.DeleteReply
@@ -331,5 +343,8 @@ class MountClient:
     # --- appends ----------------------------------------------------------------------------------------------
 
     def appender_to(self, path: str, inode: int, seen: int, identity: bytes | None = None) -> Appender:
-        """Return an appender of records to an existing file. `identity` continues an earlier appender."""
+        """Return an appender of records to an existing file. `identity` continues an earlier appender.
+
+        `seen` is the latest revision or tail serial number that the writer has used; see `OpenTail`.
+        """
         return self._transfers.appender(path, create=False, identity=identity, inode=inode, seen=seen)

@@ -16,7 +16,7 @@ from dfs.net import messages as m
 from dfs.runtime.clock import Deadline
 
 _UNKNOWN_CTIME: Final = 0
-_PATH_FIELDS: Final = {  # of the calls that change a directory
+_PATH_FIELDS: Final = {  # for each mutation that can change a directory: its fields with the paths that it changes
     m.CreateFile: ("path",),
     m.MakeDirectory: ("path",),
     m.Delete: ("path",),
@@ -43,8 +43,8 @@ class CtimeRequests(Interceptor):
             reply, was_resent = send(request, deadline)
             if isinstance(reply, m.VersionedReply):
                 self._observe(reply.versions)
-                return m.decode(reply.code, reply.header), was_resent
-            # The reply to a retry has no ctimes.
+                return m.decode(reply.code, reply.header), was_resent  # the wrapped reply, which may be an error
+            # The reply to a retry has no ctimes. Report them as unknown for the directories of the named entries.
             entries = (split_request_path(getattr(message, field)) for field in fields)
             directories = (directory for directory, name in entries if directory and name)
             self._observe([(directory, _UNKNOWN_CTIME, _UNKNOWN_CTIME) for directory in directories])

@@ -22,8 +22,9 @@ from dfs.runtime.clock import Deadline
 class DelegationCalls(Caller):
     """Sends the requests of a delegate. Thread-safe.
 
-    It also has the two hooks through which the interceptors of dfs.mount.remote.fencing_tokens reach the mount's locks.
-    `DelegatingHolder` sets them.
+    It also has the hooks `fence` and `on_fenced`, through which the interceptors of dfs.mount.remote.fencing_tokens
+    reach the mount's locks. `DelegatingHolder` sets them. A *fencing token* is the ID under which the masters know a
+    lock; they reject a mutation that carries an invalid one.
     """
 
     def __init__(
@@ -34,7 +35,7 @@ class DelegationCalls(Caller):
         self._journal = journal
         self.fence: Callable[[], bytes] = lambda: b""  # returns the fencing token for this thread's mutation, if any
         self.on_fenced: Callable[[bytes], None] = lambda _token: None  # takes each token that the masters reject
-        self.grant_changes = 0  # counts the changes of the access key's grants, on which `fence` depends
+        self.grant_changes = 0  # the file system increments it when the access key's rights change; `fence` uses those
 
     def acquire(self, delegate: bytes, delegation: m.Delegation, *, is_new: bool) -> None:
         """Acquire a delegation. `is_new` registers the delegate's ID, and is set only in its first call."""
@@ -48,7 +49,7 @@ class DelegationCalls(Caller):
             return m.ReturnDelegation(call, delegate, delegation, locks=locks, holder=holder, is_new=is_new)
 
         with self._as_delegate(delegate):
-            if locks:
+            if locks:  # the holder of the ordinary locks sends the request, because it must renew their lease
                 self._holder.acquire(locks, return_with_locks, m.Done)
             else:
                 self._change(lambda call: m.ReturnDelegation(call, delegate, delegation), m.Done)

@@ -21,7 +21,10 @@ FILES_TRACKED_MAX: Final = 1024  # files whose recent unlocks are counted
 
 
 def is_due_for_return(confirmed_s: float) -> bool:
-    """Return whether a delegation that was last confirmed at this monotonic time has been kept long enough."""
+    """Return whether a delegation has been kept long enough.
+
+    `confirmed_s` is the monotonic time of its last confirmation by the leader, which each first lock on the file needs.
+    """
     return time.monotonic() - confirmed_s >= KEEP_S
 
 

@@ -6,8 +6,16 @@ locally. When another client wants a lock, the mount returns the delegation, and
 
 A lock of either kind is *lost* if the masters give it to another client because this mount did not respond. Its process
 cannot know that, so the mutations that depend on a lock carry a *fencing token*: the ID under which the masters know
-the lock. After a loss, the masters reject those mutations, and new locks on the file fail. The mount keeps sending the
-token until the lost locks are released, and then discards the dirty data that may have been written under them.
+the lock. All ordinary locks share the *holder ID*, and all delegations the *delegate's ID*. A loss takes this course:
+
+1. The masters invalidate the ID. The mount notices when they reject a renewal, a lock request or a token
+   (`_on_fenced`).
+2. The locks that no other client has taken move to a valid ID (`OrdinaryLocks.on_replace`, `LockDelegate.salvage`).
+   Those that remain under the invalid ID are the lost ones.
+3. While a process holds a lost lock, `take` fails on that file, and `_fencing_token` still returns the invalid ID. The
+   commits that depend on the lock therefore fail, and their data stays dirty.
+4. After the last unlock (`give_up`), `OrdinaryLocks.remove` or `LockDelegate.recover` calls `_discard` to drop that
+   data. Only then does the token go, because a commit without it would overwrite the work of the lock's next holder.
 
 The other parts are in this package:
 
@@ -107,7 +115,7 @@ class DelegatingHolder:
     def is_lost(self, lock: FileLock) -> bool:
         """Return whether the locks on a file are known to be lost. After a rejected token, this asks the masters."""
         self._holder.verify()
-        self._delegate.salvage()
+        self._delegate.salvage()  # this sets `is_revoked`
         key = key_of(lock)
         held = self._delegations.get(key)
         if held is not None and held.is_revoked:
@@ -127,7 +135,10 @@ class DelegatingHolder:
     # --- locking --------------------------------------------------------------------------------------------
 
     def take(self, lock: FileLock, *, waits: bool = False) -> m.LockReply:
-        """Try to lock a range, like `LockHolder.take`. Raise `Fenced` while a lock on the file is lost."""
+        """Try to lock a range without blocking. Raise `Fenced` while a lock on the file is lost.
+
+        After a conflict, the reply's `blocker` is the other lock. With `waits`, the owner then joins the lock's queue.
+        """
         key = key_of(lock)
         wanted = range_of(lock)
         session = session_of(lock.pid)
@@ -146,6 +157,7 @@ class DelegatingHolder:
         return reply
 
     def _can_delegate(self, key: LockKey) -> bool:
+        """Return whether a file is writable, is not in a snapshot, and has no ordinary locks of this mount."""
         if not self._may_write(key.inode) or key.inode >= SNAPSHOT_INODES:
             return False
         return not self._holder.may_have_any(key.inode, key.is_flock)
@@ -158,13 +170,13 @@ class DelegatingHolder:
         blocker = first_conflict(locks, wanted)
         if blocker is None:
             if not held.is_in_use:
-                held.sessions = Sessions()
+                held.sessions = Sessions()  # forget the sessions of earlier locks
             held.sessions.add(session)
             locks = tuple(with_lock(locks, wanted))
         elif waits:  # the leader orders all waiters
             self._usage.note_contention(key)
             return None
-        elif key.is_flock:  # a failed conversion drops the old lock
+        elif key.is_flock:  # as in flock(2), a failed change between shared and exclusive drops the old lock
             locks = tuple(without_range(locks, wanted))
         if len(locks) >= m.DELEGATED_LOCKS_MAX:
             return None
@@ -173,7 +185,7 @@ class DelegatingHolder:
 
     def _take_ordinary(self, lock: FileLock, session: int, *, waits: bool) -> m.LockReply:
         key = key_of(lock)
-        asked_as = self.id
+        asked_as = self.id  # the request may replace the ID
         reply = self._holder.take(lock, waits=waits)
         is_granted = reply.blocker is None
         if self._ordinary.is_lost(key):  # this request has found that the lease has expired
@@ -182,7 +194,7 @@ class DelegatingHolder:
             raise errors.Fenced(NOT_RELEASED)
         if is_granted:
             self._ordinary.add(key, [range_of(lock)], Sessions(session), asked_as)
-        elif key.is_flock:  # a failed conversion drops the old lock
+        elif key.is_flock:  # as in `_take_delegated`
             self._ordinary.remove(key, range_of(lock))
         return reply
 
@@ -208,11 +220,12 @@ class DelegatingHolder:
     def revalidation(self, lock: FileLock) -> Callable[[], None] | None:
         """Return a function to call once the file of a new lock has been revalidated.
 
-        Return None if the file needs no revalidation: it had one, and has been locked under a delegation ever since.
+        To *revalidate* a file is to update the mount's caches of it, so that a new holder sees what the previous one
+        wrote. Return None if that is needless: the file had it, and has been locked under a delegation ever since.
         """
         held = self._delegations.get(key_of(lock))
         if held is None:
-            return lambda: None
+            return lambda: None  # every ordinary lock needs it, so there is nothing to record
         if held.is_revalidated:
             return None
 
@@ -232,32 +245,34 @@ class DelegatingHolder:
     def give_up(self, lock: FileLock) -> None:
         """Unlock a range. If the masters cannot be reached, they are told later."""
         key = key_of(lock)
-        self._delegate.salvage()
+        self._delegate.salvage()  # after a revocation, this may turn the lock into an ordinary one
         with self._delegate.locked(key) as held:
             if held is not None:
                 self._unlock_delegated(held, lock)
         if held is not None:
             self._delegate.recover()  # this may have been the last lost lock
-        elif not self._ordinary.is_lost(key) or self._masters_may_have(lock):
+        elif not self._ordinary.is_lost(key) or self._masters_may_have(lock):  # a lost lock needs no request
             self._holder.give_up(lock)
             if lock.start == 0 and lock.end == LOCK_END:
                 self._usage.count_unlock(key)
         self._ordinary.remove(key, range_of(lock))  # afterwards, because the request may find that the lock is lost
 
     def _unlock_delegated(self, held: HeldDelegation, lock: FileLock) -> None:
+        """Unlock a range locally. If the delegation is being returned, also keep the unlock for the masters."""
         note = held.note
         is_returning = note.returned is not None
         remaining = tuple(without_range(note.locks, range_of(lock)))
-        if remaining == note.locks:
+        if remaining == note.locks:  # the owner has no delegated lock in the range
             if is_returning and self._masters_may_have(lock):
                 self._holder.owe(lock)  # an ordinary lock may have overtaken a request for the delegation
             return
         if is_returning:
             note.unlocks += (lock,)
+        # While data that was written under the lock may be uncommitted, its commits must keep the fencing token.
         note.has_dirty_data = self._delegate.is_lost or self._files.has_failed_commits(held.scope)
         self._delegate.set_locks(held, remaining)
         if len(remaining) >= m.DELEGATED_LOCKS_MAX:  # the unlock has split a lock
-            with suppress(errors.DfsError):
+            with suppress(errors.DfsError):  # the background thread continues a failed return
                 self._delegate.give_back(held)
 
     def _masters_may_have(self, lock: FileLock) -> bool:
@@ -287,14 +302,15 @@ class DelegatingHolder:
 
     def _on_fenced(self, token: bytes) -> None:
         """Handle a token that the masters have rejected, so that a repeated mutation can get a valid one."""
-        last_id = token[-ID_SIZE:]
-        self._holder.suspect(last_id)  # it ignores any ID but its own
+        last_id = token[-ID_SIZE:]  # the holder ID, if the token has it
+        self._holder.suspect(last_id)  # it ignores any other ID, and finds out in the background which locks are lost
         self._delegate.note_rejection(token)
-        if current_change.get() is not None:
+        if current_change.get() is not None:  # this thread's mutation was rejected, and may be repeated
             with suppress(errors.DfsError):
-                self._fetch_grants()
+                self._fetch_grants()  # they determine which locks it depends on; see `protects`
             self._delegate.await_salvage()
 
     def _discard(self, lost: list[Scope]) -> None:
+        """Drop the dirty data that depends on lost locks, now that their processes have released them."""
         error = errors.Fenced("the changes were discarded, because a lock on this mount was lost")
         self._files.discard_dirty(lost, self._protects, error)

@@ -27,10 +27,11 @@ _current: ContextVar[bytes] = ContextVar("current_draft", default=b"")
 
 
 class Draft:
-    """The secret of one file handle. It is renewed when the content may be complete, which the masters then keep.
+    """The secret of one file handle.
 
-    A program that changes an existing file may have finished at an `fsync` or a pause. The creator of a file, such as
-    a download, does either in the middle of its work, so only both together count.
+    If the content may be complete, the next change gets a new secret, so the masters keep that content as a version.
+    A program that changes an existing file may have finished at an `fsync`, or at a pause of `SETTLE_US`. The creator
+    of a file, such as a download, does either in the middle of its work, so only both together count.
     """
 
     __slots__ = ("_changed_s", "_is_creator", "_is_synced", "_secret")
@@ -53,7 +54,8 @@ class Draft:
     def for_truncation(self, now_s: float) -> bytes:
         """Return the secret for a change of the size.
 
-        In an existing file, an `fsync` does not count here: a program may cut off the old end only after that call.
+        In an existing file, an `fsync` does not count here: a program may overwrite the file, call `fsync`, and only
+        then cut off the rest of the old content.
         """
         return self._for_change(now_s, is_synced=self._is_synced and self._is_creator)
 

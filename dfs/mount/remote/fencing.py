@@ -10,9 +10,9 @@ file would leave SQLite's journal unprotected, and fencing the whole mount would
 no lock.
 
 - A process outside the daemon's PID namespace belongs to every session.
-- A lock on a file that the access key cannot write does not protect the files that it can. The end of one of the key's
-  grants therefore does not stop a session's work in the others.
-- A lost lock is not reclaimed even if its file is unchanged, because a lock file protects other files.
+- A lock on a file that the mount's access key cannot write does not protect the files that it can. If the key loses
+  its access to /a, a session with a lock in /a can therefore still write in /b.
+- A lost lock is not taken again silently, even if its file is unchanged, because a lock file protects other files.
 - The changes of the client library are not fenced, because it cannot tell which calls a lock protects.
 """
 
@@ -29,7 +29,7 @@ from dfs.mount.buffers.authors import Author, current_uid
 from dfs.net.messages import ANY_SESSION
 
 UNKNOWN: Final = ANY_SESSION  # the session of a process that the daemon cannot see; it matches every session
-SESSIONS_MAX: Final = 64  # per file; further ones count as unknown
+SESSIONS_MAX: Final = 64  # in one `Sessions`; further ones count as unknown
 
 
 def session_of(pid: int) -> int:
@@ -74,11 +74,11 @@ class Sessions:
 
 
 class Scope(msgspec.Struct, frozen=True):
-    """The extent of a lock or a change: its file, if any, and the sessions that have taken or made it."""
+    """What a lock or a change covers: its file, and the sessions that have taken or made it."""
 
-    inode: int | None
+    inode: int | None  # None for a change that is attributed only to its sessions
     sessions: Sessions
-    author: Author | None = None  # of the file's uncommitted changes
+    author: Author | None = None  # of the file's uncommitted changes; the mutations carry its user ID
 
     def overlaps(self, other: Scope) -> bool:
         return self.inode == other.inode or self.sessions.overlaps(other.sessions)
@@ -110,6 +110,7 @@ class DirtyFiles(Protocol):
         """Discard the dirty data that depends on lost locks."""
 
 
+# What this thread is changing. The mount derives the fencing token of each mutation from it.
 current_change: ContextVar[Scope | None] = ContextVar("current_change", default=None)
 
 

@@ -21,6 +21,7 @@ from dfs.net import messages as m
 from dfs.net.parts import CallId
 from dfs.runtime.clock import Deadline
 
+# These manage the locks themselves, and change no file.
 _UNFENCED: Final = (m.LockFile, m.UnlockFile, m.KeepLocks, m.AcquireDelegation, m.ReturnDelegation)
 
 
@@ -62,17 +63,22 @@ class FencingToken(Interceptor):
     def _should_repeat(
         self, build: Callable[[CallId], m.Mutation], *, old_token: bytes, old_grant_changes: int
     ) -> bool:
+        """Return whether to repeat a mutation that was rejected with `old_token`.
+
+        `FencingObserver` has already reported the rejection, so `fence` now returns the token after the recovery.
+        """
         if self._journal is not None and self._journal.has_recorded(build(NO_CALL)):
-            return True  # this is a replay, and the previous daemon has repeated the mutation
+            return True  # the journal has a second attempt by the previous daemon, which must be replayed too
         calls = self._calls()
         have_grants_changed = calls.grant_changes != old_grant_changes
         token = calls.fence()
         if token == old_token:
-            return False
+            return False  # it would be rejected again
         if token:
             return True  # its locks have moved to a new ID
-        # A change of the access key's grants can end its dependence on a lock. Otherwise it has no token only because
-        # its lost lock was just released, and it must still fail.
+        # It no longer has a token. If the access key has lost the right to write the locked file, that lock has ceased
+        # to protect it (`protects` in dfs.mount.remote.fencing). Otherwise its lost lock was just released, and it must
+        # still fail.
         return have_grants_changed
 
 

@@ -1,10 +1,10 @@
 """Decides how long the allocation of a chunk waits on a full cluster.
 
 - Once the cluster has been full for `CONFIRM_S`, a program gets ENOSPC at once, as on a local disk.
-- While the leader is freeing space, the allocation waits for it. That wait may exceed the mount's timeout, because this
-  mount's own lease on open files delays the deletion of data.
-- A batch of deferred changes waits neither for space nor for servers that are down, because the masters can hold its
-  data instead (dfs.mount.write_back.batches).
+- While the leader is freeing space, the allocation waits for it. That wait may exceed the mount's timeout, because the
+  masters keep a deleted file until this mount's lease on it has expired (dfs.mount.remote.lease).
+- A batch of deferred changes (`is_write_back`) gives up after `CONFIRM_S`, even if space is being freed or servers are
+  only down, because the masters can hold its data instead (dfs.mount.write_back.batches).
 """
 
 import math
@@ -26,7 +26,7 @@ class FullCluster(Interceptor):
     """Repeats `Allocate` requests in place of the library's own retries. Thread-safe."""
 
     def __init__(self) -> None:
-        self._refused_s = math.inf  # since when no allocation has succeeded, and no space was being freed
+        self._refused_s = math.inf  # since when the cluster has had no room; infinite after a success or while freeing
         self._freeing_s = -math.inf  # when the leader last said that it was freeing space
 
     def wrap_ask(self, ask: Ask) -> Ask:
@@ -38,12 +38,13 @@ class FullCluster(Interceptor):
             latest = Deadline.after(errors.SPACE_WAIT_S)
             while True:
                 try:
+                    # With `is_patient=False`, the library raises "retry later" errors instead of retrying.
                     answer = ask(message, reply, self._extended(deadline, latest), is_patient=False)
                 except DfsError as error:
-                    if not is_patient:
+                    if not is_patient:  # the caller wants no retries either
                         raise
-                    is_confirmed = self._record_refusal(error, is_write_back=message.is_write_back)
-                    if is_confirmed or error.retry is not Retry.SAME:
+                    is_full = self._record_refusal(error, is_write_back=message.is_write_back)
+                    if is_full or error.retry is not Retry.SAME:  # the latter: repeating the request cannot help
                         raise
                     if self._extended(deadline, latest).remaining_s() <= 2 * PAUSE_S:  # too short to pause and ask
                         raise
@@ -57,7 +58,7 @@ class FullCluster(Interceptor):
     def _extended(self, deadline: Deadline, latest: Deadline) -> Deadline:
         """Extend a deadline while space is being freed, but not beyond `latest`.
 
-        This also applies to the threads that have queued behind the one that waits.
+        All threads share `_freeing_s`, so one that has used up its deadline behind another is extended too.
         """
         extended_s = min(self._freeing_s + EXTENSION_S, latest.at_s)
         return Deadline(max(deadline.at_s, extended_s))

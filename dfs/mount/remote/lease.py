@@ -4,8 +4,8 @@ There are two reports, and both are `KeepOpen` requests:
 
 - The *lease* names all open files, and is renewed every `RENEW_S`. The masters keep a deleted file for as long as it is
   reported.
-- The second report is sent under an ID of the mount. It names the files that the masters *retain* if the mount then
-  falls silent, as when its machine is suspended. It follows each renewal, and each deletion of an open file.
+- The list of *retained* files is sent under an ID of the mount. The masters keep these files beyond the lease if the
+  mount falls silent, as when its machine is suspended. It follows each renewal, and each deletion of an open file.
 """
 
 import threading
@@ -44,7 +44,7 @@ class OpenFileLease:
         self._has_ended = Event()
         self._is_due = Event()  # wakes the thread
         self._reporting = threading.Lock()  # keeps the reports of retained files in order
-        self._may_retain = False  # the masters may retain files for this mount
+        self._may_retain = False  # the last list that the masters have from this mount may not be empty
         self._reported: set[int] = set()  # the inodes of the deleted open files at the last report
 
     def start(self, *, is_renewed: bool) -> None:
@@ -67,7 +67,7 @@ class OpenFileLease:
         self.close()
         if self._reporting.acquire(timeout=END_TIMEOUT_S):
             try:
-                with suppress(DfsError):
+                with suppress(DfsError):  # the masters retain files only for a limited time anyway
                     self._send_retained(inodes=(), timeout_s=END_TIMEOUT_S)
             finally:
                 self._reporting.release()
@@ -89,7 +89,7 @@ class OpenFileLease:
         return {node.inode for node in tuple(self._unlinked) if node.is_open}
 
     def _report_retained(self) -> None:
-        """Report the open files that this mount has deleted.
+        """Have the masters retain the open files that this mount has deleted.
 
         Add as many other open files as fit, because another client may have deleted them.
         """
@@ -122,7 +122,7 @@ class OpenFileLease:
                 if time.monotonic() >= due_s:
                     self.renew()
                     due_s = time.monotonic() + RENEW_S
-                elif self._deleted_open_inodes().issubset(self._reported):
+                elif self._deleted_open_inodes().issubset(self._reported):  # woken by the deletion of another file
                     self._has_ended.wait(CHECK_GAP_S)
                 else:
                     self._report_retained()

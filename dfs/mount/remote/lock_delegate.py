@@ -13,9 +13,13 @@ A delegation is in one of these states:
   granted until the masters have taken over the locks in `returned`. Unlocks that happen meanwhile are sent afterwards.
 - *Lost* (`is_revoked`): new locks on the file fail until its processes have released the lost ones.
 
-Recovery from a revocation has two steps. First the mount *salvages* the locks under its other delegations, by returning
-them. Once all lost locks are released, it discards the dirty data that may have been written under them, and *starts
-over* with a new ID.
+All delegations share the ID, so one revocation affects them all. The mount recovers in three steps:
+
+1. The masters reject the ID in some request, and `note_rejection` sets `is_lost`.
+2. `salvage` returns each delegation. The masters still take back those that they have not revoked, whose locks thus
+   survive. The others get `is_revoked`.
+3. Once the processes have released all lost locks, `_start_over` discards the dirty data that may have been written
+   under them, and takes a new ID.
 
 Each delegation is recorded in the handover state. The next daemon returns those that it finds there.
 """
@@ -53,15 +57,17 @@ log = get_logger(__name__)
 
 @dataclass(slots=True, eq=False)
 class HeldDelegation:
-    """One delegation. `mutex` guards `note`, and is held during calls to the masters."""
+    """One delegation. `note` has its locks. `mutex` guards `note`, and is held during calls to the masters."""
 
     note: DelegationNote
     slot: int | None = None  # of `note` in the handover state
     mutex: threading.Lock = field(default_factory=threading.Lock)
     confirmed_s: float = field(default_factory=time.monotonic)
-    is_revalidated: bool = False  # the file was revalidated after the last confirmation
-    was_revalidated: bool = False  # at least once
-    sessions: Sessions = field(default_factory=lambda: Sessions(UNKNOWN))  # of its locks since it was last idle
+    # `DelegatingHolder.revalidation` sets these two when the mount's caches of the file have been updated.
+    is_revalidated: bool = False  # since the last confirmation
+    was_revalidated: bool = False  # at any time under this delegation
+    # The sessions of the processes that have locked since `is_in_use` was last false. Their changes are fenced.
+    sessions: Sessions = field(default_factory=lambda: Sessions(UNKNOWN))
     is_revoked: bool = False  # the masters have refused to take it back
 
     @property
@@ -74,6 +80,7 @@ class HeldDelegation:
 
     @property
     def is_in_use(self) -> bool:
+        """Whether it has locks, or data that was written under one may be uncommitted."""
         return bool(self.note.locks) or self.note.has_dirty_data
 
 
@@ -144,7 +151,7 @@ class LockDelegate:
                 if self.delegations.get(key) is held:  # it may have ended during the wait for the mutex
                     yield held
                     return
-        yield None
+        yield None  # only if the loop has not yielded
 
     @contextmanager
     def usable(self, key: LockKey) -> Iterator[HeldDelegation | None]:
@@ -154,19 +161,17 @@ class LockDelegate:
         """
         while True:
             with self.locked(key) as held:
-                if held is None:
-                    yield None
-                    return
                 is_confirmed = False
-                if not self.is_lost:
-                    with suppress(errors.Fenced):  # the call has set `is_lost`
+                if held is not None and not self.is_lost:
+                    with suppress(errors.Fenced):  # the rejected call has set `is_lost`, which is handled below
                         is_confirmed = self._confirm(held)
                         if not is_confirmed:
                             self.give_back(held)
                             continue
-                if is_confirmed and not self.is_lost:
+                if held is None or (is_confirmed and not self.is_lost):
                     yield held
                     return
+            # The ID is lost. Recovery takes the mutex of each delegation, so it runs outside the block.
             has_recovered = self.recover()
             if not has_recovered and key in self.delegations:
                 raise errors.Fenced(NOT_RELEASED)
@@ -197,7 +202,10 @@ class LockDelegate:
     # --- acquiring and returning ----------------------------------------------------------------------------
 
     def acquire(self, key: LockKey) -> None:
-        """Try to acquire the delegation of a file. After an unknown outcome it is in the returning state."""
+        """Try to acquire the delegation of a file. After an unknown outcome it is in the returning state.
+
+        A delegation only saves time, so this does nothing while the ID is lost or another thread holds `_id_mutex`.
+        """
         if not self.recover():
             return
         if not self._id_mutex.acquire(blocking=False):
@@ -237,7 +245,7 @@ class LockDelegate:
         except errors.FileLocked, errors.LimitExceeded, errors.AccessDenied:
             self._usage.note_contention(held.key)
             self._drop(held)
-        except errors.Fenced:  # the ID has expired since its last use
+        except errors.Fenced:  # the ID has expired since its last use; `is_lost` is set, and `salvage` drops `held`
             pass
         else:
             held.note.returned = None
@@ -256,6 +264,7 @@ class LockDelegate:
         locks = tuple(file_lock_of(key, lock) for lock in note.returned)
         asked_as = self._holder.id
         self._calls.give_back(note.delegate, note.delegation, locks)
+        # The masters now have the locks from the start of the return. Record the current ones, and send the unlocks.
         for unlock in note.unlocks:  # an earlier daemon may have recorded these locks as ordinary ones already
             self._ordinary.remove(key, range_of(unlock))
         self._ordinary.add(key, note.locks, held.sessions, asked_as)
@@ -294,7 +303,7 @@ class LockDelegate:
             with self.locked(key) as held:
                 if held is None or held.is_revoked or not self.is_lost:
                     continue
-                if not held.is_in_use and not held.note.unlocks:
+                if not held.is_in_use and not held.note.unlocks:  # there is nothing to save
                     self._drop(held)
                     continue
                 try:
@@ -302,14 +311,15 @@ class LockDelegate:
                 except errors.Fenced:
                     held.is_revoked = True
                     _log_lost_locks(held.note.locks)
-                except errors.DfsError:
+                except errors.DfsError:  # the background thread tries again
                     return False
         return True
 
     def await_salvage(self) -> None:
         """Wait briefly until the locks that are not lost have a valid token.
 
-        A commit calls this instead of `salvage`, because the lock order forbids it to take a `mutex`.
+        A commit calls this instead of `salvage`, because the lock order forbids it to take a `mutex`. It does not wait
+        for a delegation with dirty data, whose return itself begins with a commit.
         """
         deadline = Deadline.after(RENEWAL_WAIT_S)
         while self.is_lost and not deadline.has_passed:

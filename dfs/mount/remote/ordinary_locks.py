@@ -1,11 +1,13 @@
 """The record of the locks that the masters have granted to this mount, as opposed to those under a delegation.
 
 The mount's `LockHolder` requests these locks under its *holder ID*. If its lease expires and another client takes one
-of them, that ID becomes invalid, and the holder moves the remaining locks to a new ID. The others are *lost*.
+of them, that lock is *lost* and the ID becomes invalid. The holder then moves the remaining locks to a new ID, and
+calls `on_replace`.
 
-The holder then forgets the lost locks, but their processes still rely on them. This record therefore keeps each lock,
+The holder forgets the lost locks, but their processes still rely on them. This record therefore keeps each lock,
 with the ID under which it was granted, until its process releases it. A mutation that depends on a lock carries that ID
-as its *fencing token* (dfs.mount.remote.fencing), so the masters reject it if the lock is lost.
+as its *fencing token* (dfs.mount.remote.fencing), so the masters reject it if the lock is lost. When the last lost lock
+on a file is released, `remove` discards the dirty data that was written under it.
 
 The record is also in the handover state, so that the next daemon continues the fencing.
 """
@@ -70,8 +72,9 @@ class OrdinaryLocks(HolderListener):
         self._lock = threading.Lock()
         self._files: dict[LockKey, _LockedFile] = {}
         self._holder_id = holder.id
-        # Until `on_resume`: the previous daemon's owners that a later request will unlock. Only their locks are taken
-        # over, because the lost lock of any other owner would fence forever.
+        # The previous daemon's lock owners for which an unlock will still come. Only their locks are taken over: a lost
+        # lock that nobody releases would block writes forever. `on_resume` empties this, once the masters have listed
+        # the locks; until then, `_files` may be incomplete.
         self._inherited: set[OwnerKey] = {(note.inode, note.is_flock, note.owner) for _, note in handover.lock_owners()}
         self._inherited.update(owner_key(lock) for _, lock in handover.deferred_unlocks())
         holder.listener = self
@@ -121,8 +124,8 @@ class OrdinaryLocks(HolderListener):
             holder_ids = {file.holder_id for file in self._files.values() if is_protected(file.scope, change)}
             lost_ids = holder_ids - {self._holder_id}
         if lost_ids:
-            return min(lost_ids), True
-        return min(holder_ids, default=b""), False
+            return min(lost_ids), True  # any of them gets the mutation rejected
+        return min(holder_ids, default=b""), False  # the set has at most the current ID
 
     def add(self, key: LockKey, locks: Iterable[Lock], sessions: Sessions, asked_as: bytes) -> None:
         """Record new locks. `asked_as` is the ID that the holder had before it requested them."""
@@ -131,7 +134,7 @@ class OrdinaryLocks(HolderListener):
                 file = self._get_or_add(key)
                 has_new_id = asked_as != self._holder_id
                 if has_new_id and not self._holder.may_have(key.inode, lock.owner, is_flock=key.is_flock):
-                    file.holder_id = _NO_HOLDER  # it was lost right after the grant
+                    file.holder_id = _NO_HOLDER  # it has not moved to the new ID, so it was lost right after the grant
                 file.scope.sessions.update(sessions)
                 self._set_locks(key, file, with_lock(file.locks, lock))
 
@@ -147,7 +150,8 @@ class OrdinaryLocks(HolderListener):
                 self._set_locks(key, file, remaining)
                 return
             file.locks = ()
-        # The entry and its record stay for now, so that the token still stops background commits, even a successor's.
+        # The last lost lock is released. The entry and its handover record stay until the data is discarded, so that a
+        # background commit, even one of the next daemon, still gets the invalid token and cannot store that data.
         self._discard([file.scope])
         with self._lock:
             if self._files.get(key) is file and not file.locks:
@@ -190,7 +194,10 @@ class OrdinaryLocks(HolderListener):
             self._holder_id = holder
 
     def on_resume(self, locks: Sequence[FileLock], owed: Sequence[FileLock]) -> None:
-        """Add the locks that the previous daemon was granted, but has not recorded, except those that it unlocked."""
+        """Add the locks that the previous daemon was granted, but did not live to record.
+
+        `locks` are all that the masters list. `owed` are the unlocks that have not reached them, and are subtracted.
+        """
         with self._lock:
             inherited = self._inherited
             self._inherited = set()

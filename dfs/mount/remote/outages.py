@@ -1,11 +1,17 @@
 """Makes the FUSE requests of a `hard` mount wait until the cluster returns.
 
 Every attempt has the mount's timeout. When it fails because of an outage, a step that is safe to repeat starts again:
-a query, a mutation under its call ID, a read or a commit. Only a thread that serves a request waits, and only until
-that request has its reply. Background work therefore never waits, and neither does the request of a killed process.
+
+- A query: `OutageWaits.wrap_ask`.
+- A mutation that has its call ID: `Resends`. The masters apply each ID once, however often it is sent.
+- A mutation that has certainly had no effect: `OutageWaits.wrap_change`. It gets a new call ID.
+- A whole read or commit: `OutageWaits.repeat`.
+
+Only a thread that serves a request waits, and only until that request has its reply. Background work therefore never
+waits, and neither does the request of a killed process.
 
 An infinite timeout would be simpler, but the calls of killed processes would occupy the threads and take effect hours
-later. A mutation in flight still fails with ETIMEDOUT once the masters may have forgotten its session, because its
+later. A mutation in flight still fails with ETIMEDOUT once the masters may have forgotten its call ID, because its
 outcome is then unknown. dfs.mount.interrupts decides which signals end a wait.
 """
 
@@ -46,6 +52,37 @@ class _PerThread(threading.local):
     request = _NO_REQUEST  # the ID of the FUSE request that may wait
 
 
+class _Attempts:
+    """The attempts to send one mutation, all under the call ID that is in `message`."""
+
+    def __init__(self, send: Send, message: m.Mutation, *, timeout_s: float, sent_s: float) -> None:
+        self._send = send
+        self._message = message
+        self._timeout_s = timeout_s
+        self.is_in_doubt = False  # an attempt has failed with an unknown outcome, so it may have been applied
+        self._sent_s = sent_s  # the start of the first such attempt; until there is one, that of the latest attempt
+
+    def may_repeat(self, failure: DfsError) -> bool:
+        """Record a failure, and return whether another attempt is certain not to apply the mutation twice.
+
+        The masters remember call IDs per client session, and forget a session that has been idle for long. They then
+        refuse its calls, except call number 1, which opens a session: that one would be applied again. It is therefore
+        resent only within `RESEND_WITHIN_S`, during which no session expires.
+        """
+        if failure.may_have_happened:
+            self.is_in_doubt = True
+        opens_session = self._message.call.sequence == 1
+        if self.is_in_doubt and opens_session:
+            next_attempt_ends_s = boot_s() + self._timeout_s
+            return next_attempt_ends_s - self._sent_s <= RESEND_WITHIN_S
+        return True
+
+    def send_again(self) -> tuple[m.Message, bool]:
+        if not self.is_in_doubt:
+            self._sent_s = boot_s()
+        return self._send(self._message, Deadline.after(self._timeout_s))
+
+
 class OutageWaits(Interceptor):
     """Repeats failed calls during an outage, if `is_hard` is set. Thread-safe.
 
@@ -54,8 +91,8 @@ class OutageWaits(Interceptor):
 
     def __init__(self, timeout_s: float) -> None:
         self._timeout_s = timeout_s
-        self.is_hard = False
-        self.callers: dict[int, int] = {}  # by request ID: the program's thread, until it has its reply
+        self.is_hard = False  # the mount option `hard`
+        self.callers: dict[int, int] = {}  # the unanswered FUSE requests, by ID: the thread ID of the program
         self.current = _PerThread()
         self._lock = threading.Lock()
         self._waiting_count = 0
@@ -95,7 +132,11 @@ class OutageWaits(Interceptor):
             self.current.request = request
 
     def wrap_ask(self, ask: Ask) -> Ask:
-        """Repeat a query. A caller that is not patient still gets the errors that tell it to ask again later."""
+        """Repeat a query.
+
+        A caller passes `is_patient=False` to handle the leader's "retry later" errors (`Retry.SAME`) itself. Those are
+        raised at once, and only the other signs of an outage are waited out.
+        """
 
         def waiting[T: m.Message](
             message: m.Message, reply: type[T], deadline: Deadline, *, is_patient: bool = True
@@ -114,7 +155,7 @@ class OutageWaits(Interceptor):
         return waiting
 
     def wrap_change(self, change: Mutate) -> Mutate:
-        """Repeat a mutation that has had no effect, as when it has timed out behind others. See also `Resends`."""
+        """Repeat a mutation that has had no effect, as when it has timed out while it waited for earlier calls."""
 
         def waiting[T: m.Message](build: Callable[[CallId], m.Mutation], reply: type[T], deadline: Deadline) -> T:
             try:
@@ -130,34 +171,19 @@ class OutageWaits(Interceptor):
         return waiting
 
     def resend(self, send: Send, message: m.Message, error: DfsError, sent_s: float) -> tuple[m.Message, bool]:
-        """Repeat a mutation under its call ID, after the attempt that began at `sent_s` has failed."""
+        """Repeat a mutation under its call ID, after the attempt that began at `sent_s` has failed with `error`.
+
+        Like `send`, return the reply and whether an earlier attempt may have been applied.
+        """
         assert isinstance(message, m.Mutation), "only mutations are sent"
-        is_in_doubt = False  # an attempt may have been applied; `sent_s` then stays the start of that attempt
-
-        def may_repeat(failure: DfsError) -> bool:
-            nonlocal is_in_doubt
-            if failure.may_have_happened:
-                is_in_doubt = True
-            # The masters refuse any other call of an expired session, but the first one would open it again, and
-            # could be applied twice.
-            if is_in_doubt and message.call.sequence == 1:
-                next_attempt_ends_s = boot_s() + self._timeout_s
-                return next_attempt_ends_s - sent_s <= RESEND_WITHIN_S
-            return True
-
-        def attempt() -> tuple[m.Message, bool]:
-            nonlocal sent_s
-            if not is_in_doubt:
-                sent_s = boot_s()
-            return send(message, self._deadline())
-
+        attempts = _Attempts(send, message, timeout_s=self._timeout_s, sent_s=sent_s)
         try:
-            reply, was_resent = self._wait(self.current.request, error, attempt, may_repeat)
+            reply, was_resent = self._wait(self.current.request, error, attempts.send_again, attempts.may_repeat)
         except DfsError as last_error:
-            if is_in_doubt:
+            if attempts.is_in_doubt:  # the last error alone may suggest that nothing was applied
                 last_error.details[errors.MAY_HAVE_HAPPENED] = "yes"
             raise
-        return reply, was_resent or is_in_doubt
+        return reply, was_resent or attempts.is_in_doubt
 
     def _deadline(self) -> Deadline:
         return Deadline.after(self._timeout_s)
@@ -174,7 +200,7 @@ class OutageWaits(Interceptor):
             self._begin_wait(error, caller=self.callers.get(request, 0))
             try:
                 time.sleep(PAUSE_S)
-                if request not in self.callers or not may_repeat(error):
+                if request not in self.callers or not may_repeat(error):  # either can change during the pause
                     break
                 result = attempt()
             except DfsError as next_error:
