@@ -6,7 +6,7 @@ Acquiring and returning it costs two entries, so it pays only for a series of ch
 
 from typing import Final
 
-ACQUIRE_AFTER_CHANGES: Final = 3  # in one directory, each within `WINDOW_S` of the one before
+ACQUIRE_AFTER_CHANGES: Final = 3  # in one directory, each within `WINDOW_S` of the last; the next one asks
 WINDOW_S: Final = 1.0
 REFUSED_PAUSE_S: Final = 1.0  # between requests for a directory that the masters have refused
 DIRECTORIES_MAX: Final = 1000  # beyond this, the counts start again
@@ -16,18 +16,23 @@ class Activity:
     """Counts the changes that were not deferred, by the inode of their directory. Not thread-safe."""
 
     def __init__(self) -> None:
-        # Each count comes with the time of the last change. A time in the future is the end of a pause.
+        # By directory: the length of its current series of changes, and the time of the last one. `pause` stores a time
+        # in the future instead, until which no change is counted.
         self._counts: dict[int, tuple[int, float]] = {}
 
     def count(self, directory: int, now_s: float) -> bool:
-        """Count a change, and return whether to ask for the delegation first."""
-        count, last_s = self._counts.get(directory, (0, now_s))
+        """Count a change that is about to be made, and return whether to ask for the delegation before it.
+
+        That is the case if `ACQUIRE_AFTER_CHANGES` changes have preceded it. This one is not among them, because it can
+        already be deferred.
+        """
+        earlier_count, last_s = self._counts.get(directory, (0, now_s))
         if now_s < last_s:  # paused
             return False
-        if now_s - last_s > WINDOW_S:
-            count = 0
-        self._set(directory, count + 1, now_s)
-        return count >= ACQUIRE_AFTER_CHANGES
+        if now_s - last_s > WINDOW_S:  # a new series begins
+            earlier_count = 0
+        self._set(directory, earlier_count + 1, now_s)
+        return earlier_count >= ACQUIRE_AFTER_CHANGES
 
     def expect(self, directory: int, now_s: float) -> None:
         """Ask at the next change, because more will probably follow. A pause stays in effect."""

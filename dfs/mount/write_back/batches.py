@@ -4,8 +4,9 @@ A *deferred* change is one that the mount has reported as successful, but has no
 `WriteBack` request, and so one Raft entry.
 
 The data normally goes to the chunk servers first. If they are full or down, it goes to the masters instead, as *inline*
-chunks in the request: the programs were told that it is written, and no later change, not even a deletion, may overtake
-it. The mount then defers no more changes until it has returned its delegations.
+chunks in the request: the programs were told that it is written. Nor can it wait for space, because no later change may
+overtake it, not even a deletion that would make room. The mount then defers no more changes until it has returned its
+delegations.
 """
 
 from collections.abc import Sequence
@@ -42,7 +43,7 @@ class Batches:
         `start` is the number of the delegate's earlier changes, by which the masters recognize a repeated batch.
         """
         request = m.WriteBack(
-            NO_CALL,
+            NO_CALL,  # `commit` fills in the call ID
             delegate=delegate.note.id,
             start=start,
             changes=(),
@@ -55,7 +56,7 @@ class Batches:
             except NOT_STORED as error:
                 log.warning("mount_batch_sent_inline", path=_first_path(batch), reason=error.message)
                 delegate.is_inline = True
-                delegate.is_ending = True
+                delegate.is_ending = True  # it takes no more changes
         if delegate.is_inline:
             request = _with_inline_data(request, batch)
         count = len(request.changes)
@@ -68,9 +69,9 @@ class Batches:
         return count, reply
 
     def _with_stored_data(self, request: m.WriteBack, batch: Sequence[Queued]) -> m.WriteBack:
-        """Store the data in shared chunks, and add them and the changes to a request.
+        """Store the data in *packs*, chunks that several files share, and add them and the changes to a request.
 
-        A very small file gets an inline chunk, so reading it needs no server.
+        Each change gets at most one extent. A very small file gets an inline chunk, so reading it needs no server.
         """
         replication = request.replication
         name = _first_path(batch)
@@ -102,6 +103,7 @@ def _with_inline_data(request: m.WriteBack, batch: Sequence[Queued]) -> m.WriteB
 
 
 def _with_first_extent(queued: Queued, extents: Sequence[NewExtent]) -> m.DeferredChange:
+    """Return a change with the location of its data. It has room for one extent; others go in `more_extents`."""
     return replace(queued.change, extent=extents[0] if extents else None)
 
 

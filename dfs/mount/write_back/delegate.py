@@ -33,15 +33,18 @@ def lease_s() -> float:
 
 
 class DelegateNote(msgspec.Struct, array_like=True):
-    """The handover record with which the next daemon sends the queue. `start` is the index of its first change."""
+    """The handover record of a delegate, with which the next daemon sends the rest of the queue."""
 
     id: bytes
-    start: int
-    replication: int = 0
+    start: int  # the queue's index of the first change under this delegate
+    replication: int = 0  # of new files
 
 
 class Delegate:
-    """Not thread-safe. Times that end in `_s` are those of `boot_s`, which advances during a suspend."""
+    """The state of one delegate: its view of the subtrees, its lease, its allowance and its clock.
+
+    Not thread-safe. Times that end in `_s` are those of `boot_s`, which advances during a suspend.
+    """
 
     def __init__(self, note: DelegateNote, slot: int) -> None:
         self.note = note
@@ -55,8 +58,8 @@ class Delegate:
         # What is left of the allowance.
         self._names_left = 0
         self._size_left = 0
-        self._number_ranges: tuple[tuple[int, int], ...] = ()
-        self._last_number = 0
+        self._number_ranges: tuple[tuple[int, int], ...] = ()  # half-open and ascending
+        self._last_number = 0  # the highest that was used
         # The masters' time is `boot_s` plus an offset between these bounds.
         self._offset_min_us = 0
         self._offset_max_us = 0
@@ -71,6 +74,7 @@ class Delegate:
         """Add the delegation of a directory, which was requested at `asked_s`."""
         if not self.view.roots:  # only the first grant starts the lease: a later one does not rule out a recall
             self.valid_until_s = asked_s + lease_s()
+        # `grant.directories` lists all subtrees that the delegate has now. Keep only those.
         roots = {**self.view.roots, inode: grant.path}
         self.view.set_roots({root: path for root, path in roots.items() if path in grant.directories})
         self.note.replication = grant.replication
@@ -98,7 +102,7 @@ class Delegate:
     def next_time_us(self) -> int:
         """Return the time for a new change, which is later than that of any earlier one.
 
-        It is the local time, corrected as far as that is known to differ from the time of the masters.
+        It is the local time, clamped to the interval in which the masters' time is known to be.
         """
         boot_us = int(boot_s() * 1e6)
         earliest_us = boot_us + self._offset_min_us

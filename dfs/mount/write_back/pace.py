@@ -9,7 +9,7 @@ from typing import Final
 from dfs.rules.small_data import MOUNT_PACKED_SIZE_MAX, PACK_SIZE
 
 QUEUE_S: Final = 2.0  # the time to send a full queue
-CONCLUSIVE_S: Final = 0.25  # a faster batch may have been too small to show the speed of the link
+CONCLUSIVE_S: Final = 0.25  # a batch that took less time may have been too small to show the speed of the link
 QUEUE_SIZE_MIN: Final = MOUNT_PACKED_SIZE_MAX  # bytes
 QUEUE_SIZE_FIRST: Final = 1536 * 1024  # until a batch was measured; 3 seconds at 4 Mbit/s
 QUEUE_SIZE_MAX: Final = 16 * 1024 * 1024  # the masters keep this much memory free for inline chunks
@@ -28,7 +28,7 @@ class Pace:
 
     def record(self, size: int, duration_s: float) -> None:
         """Adapt the limits to how long a batch of `size` bytes took to store and commit."""
-        sendable_size = int(size * QUEUE_S / max(duration_s, _DURATION_MIN_S))
+        sendable_size = int(size * QUEUE_S / max(duration_s, _DURATION_MIN_S))  # in `QUEUE_S`, at this speed
         if duration_s < CONCLUSIVE_S:  # such a batch can only raise the limit
             sendable_size = max(sendable_size, self.queue_size_max)
         self.queue_size_max = min(max(sendable_size, QUEUE_SIZE_MIN), QUEUE_SIZE_MAX)

@@ -44,7 +44,7 @@ class Context(NamedTuple):
     credentials: Credentials
     replication: int  # of the data of deferred changes
     time_us: int  # of this change
-    number: int  # the next unused inode or revision
+    number: int  # an unused number, which becomes the inode of a new entry or the revision of new content
     size: int  # of the data that comes with the mutation
 
 
@@ -54,15 +54,15 @@ class Plan(NamedTuple):
     change: m.DeferredChange  # to send to the masters later
     reply: m.Message  # to give to the caller now
     updates: tuple[Update, ...]  # to apply to the view, in order
-    entries: tuple[FeedEntry, ...]  # that it changes
+    entries: tuple[FeedEntry, ...]  # the directory entries that it changes
 
 
 def plan(context: Context, message: m.Mutation) -> Plan:
-    """Return the result of a mutation. Raise `Undecided` if it is not certain, or `Unloaded` as the view does."""
+    """Return the result of a mutation. Raise `Undecided` if it is not certain, or `Unloaded` to fetch an entry."""
     planner = _PLANNERS[type(message)]
     try:
         return planner(context, message)
-    except DfsError:
+    except DfsError:  # a shared rule has refused it, and the masters will report that
         raise Undecided from None
 
 
@@ -70,7 +70,7 @@ def _create(context: Context, message: m.CreateFile | m.MakeDirectory) -> Plan:
     view = context.view
     requested = message.attributes or _NO_ATTRIBUTES
     is_file = isinstance(message, m.CreateFile)
-    link = getattr(message, "link", b"")
+    link = getattr(message, "link", b"")  # the target, if this creates a symbolic link
     path, directory = _resolve_new_entry(view, message.path)
     if view.get(path) is not None or requested.mode is None:
         raise Undecided
@@ -120,20 +120,20 @@ def _write(context: Context, message: m.CommitFile | m.AppendExtents) -> Plan:
     if isinstance(message, m.CommitFile):
         action = m.Action.REPLACE_CONTENT
         requested = message.attributes or _NO_ATTRIBUTES
-        is_current = message.version == old.version
+        is_current = message.version == old.version  # the writer has started from the file's present content
         directory, _name, _inode = view.entry(old.path, old.inode)
     else:
         action = m.Action.APPEND
         mtime_us, rest_ns = split_time(message.mtime_ns) if message.mtime_ns else (None, 0)
         requested = NewAttributes(mtime_us=mtime_us, mtime_rest_ns=rest_ns)
         is_current = message.seen == (old.version, old.size)
-        directory = 0
+        directory = 0  # an append does not depend on the directory that the file is in
         size += old.size
         extent_count += old.extent_count
     is_plain = stat.S_ISREG(old.mode) and not old.hole_size and old.replication == context.replication
     if not is_current or not is_plain:
         raise Undecided
-    revision = context.number
+    revision = context.number  # it was reserved in advance, so it may be older than the file's current revision
     if revision <= old.version or extent_count > _EXTENTS_MAX:
         raise Undecided
     attributes = rules.without_content_xattrs(rules.changed(_attributes_of(old), requested))
@@ -156,9 +156,11 @@ def _set_attributes(context: Context, message: m.SetAttributes) -> Plan:
     view = context.view
     old = view.existing(view.resolve(*split_request_path(message.path)))
     requested = message.attributes
+    # Only the masters check a precondition on the version, or clear the mark of an implicitly created directory.
     if message.inode != old.inode or message.version or IMPLICIT in old.xattrs:
         raise Undecided
-    if context.credentials.is_key and requested.xattrs:  # a key does not see all attributes that count for the limit
+    # Some extended attributes are hidden from an access key, so the mount cannot check the limit on their total.
+    if context.credentials.is_key and requested.xattrs:
         raise Undecided
     if old.kind is Kind.DIRECTORY:
         view.require_listed(old.path)
@@ -250,7 +252,7 @@ def _resolve_entry(view: View, request_path: str) -> tuple[str, FileStatus]:
 
 def _resolve_new_entry(view: View, request_path: str) -> tuple[str, FileStatus]:
     path, directory = _resolve_entry(view, request_path)
-    paths.split(path)  # checks the limits
+    paths.split(path)  # raises an error if the path is invalid or too long
     return path, directory
 
 
@@ -262,7 +264,7 @@ def _require_permitted(
     Their rules for an access key are in dfs.master.state.access.key_attributes.
     """
     if requested.xattrs:
-        rules.check_new(message)
+        rules.check_new(message)  # raises an error for a malformed access control list
     is_key, owner = context.credentials
     if is_key:
         if any(name not in (acl.ACCESS, acl.DEFAULT) for name, _ in requested.xattrs):

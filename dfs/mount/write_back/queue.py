@@ -3,8 +3,10 @@
 They are also in the handover state, so they survive the death of the daemon. The kernel then resends the unanswered
 requests to the next daemon, which must not queue their changes a second time.
 
-Each change therefore has an index, and exists only once the recorded end of the queue has passed that index. The call
-journal's record of its reply counts from the same instant. A resent request thus finds either both, or neither.
+The changes have consecutive indexes. The handover state has a QUEUED record for each, keyed by its index, and one
+QUEUE_END record whose field `extra` is the index after the last change. `append` writes the change, and its reply to
+the call journal, before it advances QUEUE_END. The next daemon ignores both unless that last step was done. A resent
+request thus finds either its change and its reply, or neither.
 """
 
 from collections import deque
@@ -26,10 +28,10 @@ class Queued(msgspec.Struct, array_like=True, gc=False):
 
     change: m.DeferredChange
     data: bytes  # that it writes
-    entries: tuple[FeedEntry, ...]  # that it changes
-    sessions: tuple[int, ...]  # of the processes that have made it
-    slot: int = 0  # of its record
-    size: int = 0  # of its record
+    entries: tuple[FeedEntry, ...]  # the directory entries that it changes
+    sessions: tuple[int, ...]  # of the processes that have made it; see setsid(2)
+    slot: int = 0  # where its record is in the handover state; `Queue` sets this and `size`
+    size: int = 0  # of its record, in bytes
 
 
 class Queue:
@@ -42,10 +44,11 @@ class Queue:
         self.size = 0  # bytes of all records
         self.start = 0
         self.end = 0
-        # By inode: how far the queue must be sent before the masters know all about it and its entries. A removal
-        # replaces this dictionary, so a reader can keep the one from before its request.
+        # By inode: the index after the last queued change of that file, or of an entry in that directory. `remove`
+        # builds a new dictionary instead of deleting from this one. A query can therefore keep the old one, and see
+        # afterwards which inodes had unsent changes when it began (dfs.mount.write_back.reads).
         self.ends: dict[int, int] = {}
-        self._contents: dict[int, bytes] = {}  # by revision
+        self._contents: dict[int, bytes] = {}  # the data of each REPLACE_CONTENT, by the revision that it creates
         self._end_slot: int | None = None  # of the record of `end`
         self._restore(handover)
 
@@ -56,7 +59,9 @@ class Queue:
             self._end_slot = marker.slot
             recorded_end = marker.extra
         records = list(handover.latest(QUEUED))
-        self.start = recorded_end - sum(record.key < recorded_end for record in records)
+        # `start` is not recorded. Changes leave only at the front, so those that remain end at `recorded_end`.
+        remaining_count = sum(record.key < recorded_end for record in records)
+        self.start = recorded_end - remaining_count
         self.end = self.start  # `_add` advances it
         for record in records:
             if record.key < recorded_end:
@@ -69,7 +74,7 @@ class Queue:
         return len(self.changes)
 
     def append(self, queued: Queued, message: m.Mutation, reply: m.Message) -> None:
-        """Add a change, and record that the current operation has received `reply` for `message`."""
+        """Add a change, and record in the call journal that `message` was answered with `reply`."""
         if self._end_slot is None:
             self._end_slot = self._records.put(QUEUE_END, key=0, extra=self.end)
         body = _encode(queued)
@@ -88,7 +93,8 @@ class Queue:
             self.ends[directory] = self.end
             self.ends[inode] = self.end
         if queued.change.action is m.Action.REPLACE_CONTENT:
-            self._contents[queued.change.number] = queued.data
+            new_revision = queued.change.number
+            self._contents[new_revision] = queued.data
 
     def content(self, revision: int) -> bytes | None:
         """Return the whole content of a revision, if that is in the queue."""
@@ -106,11 +112,11 @@ class Queue:
         return batch
 
     def remove(self, count: int) -> None:
-        """Remove the oldest changes."""
+        """Remove the oldest changes, which the masters have applied or rejected."""
         for _ in range(count):
             queued = self.changes.popleft()
             self._records.drop((queued.slot,))
             self.size -= queued.size
             self.start += 1
-            self._contents.pop(queued.change.number, None)
+            self._contents.pop(queued.change.number, None)  # no number is used twice, so other actions find nothing
         self.ends = {inode: end for inode, end in self.ends.items() if end > self.start}

@@ -30,11 +30,12 @@ from dfs.rules.ids import ID_SIZE, ChunkHandle
 from dfs.runtime.clock import Deadline
 
 ADVISORY_WAIT_S: Final = 1.0  # how long a request waits for a queue on which its correctness does not depend
+# The queries that have the field `under`.
 _HAVE_UNDER: Final = frozenset({m.Stat, m.ListDirectory, m.Locate, m.LocateFiles, m.ListQuotas, m.SummarizeEdits})
 
 
 class Reads:
-    """Thread-safe."""
+    """Answers the mount's queries while it has a delegate. Thread-safe."""
 
     def __init__(self, sender: Sender, view_access: ViewAccess, ask: Ask) -> None:
         self._sender = sender
@@ -54,10 +55,12 @@ class Reads:
         delegate = self._sender.delegate
         if delegate is not None and type(message) in _HAVE_UNDER:
             message = replace(message, under=delegate.note.id)
-        ends = self._sender.queue.ends  # from before the request: its reply may lack a change that is sent meanwhile
+        # `ends` has, by inode, the queue index after its last unsent change. Take it before the request: a change that
+        # is sent meanwhile leaves the queue, but may still be missing from the reply.
+        ends = self._sender.queue.ends
         answer = self._ask(message, reply, deadline, is_patient=is_patient)
         end = max((ends.get(status.inode, 0) for status in _statuses_in(answer)), default=0)
-        if not end:
+        if not end:  # no inode in the reply had unsent changes
             return answer
         self._sender.flush(deadline, end)
         return self._ask(message, reply, deadline, is_patient=is_patient)
@@ -70,7 +73,7 @@ class Reads:
         inode, name = split_request_path(message.path)
         delegate = self._sender.delegate
         unsent_paths = self._sender.unsent_paths()
-        is_about_inode = message.is_effective and inode != 0 and not name
+        is_about_inode = message.is_effective and inode != 0 and not name  # it asks which quotas apply to one inode
         if delegate is None or not is_about_inode or inode in self._sender.queue.ends:
             return None
         quotas = self._ask(replace(message, under=delegate.note.id), m.ListQuotasReply, deadline, is_patient=True)
@@ -88,7 +91,7 @@ class Reads:
                 inode = message.delegation.inode
             case m.LocateFiles():
                 inode = 0
-            case m.ListQuotas() | m.KeepOpen() if self._sender.failure is None:
+            case m.ListQuotas() | m.KeepOpen() if self._sender.failure is None:  # only best effort
                 with suppress(errors.DfsError):
                     self._sender.flush(deadline.no_later_than(ADVISORY_WAIT_S))
                 return
@@ -100,12 +103,15 @@ class Reads:
             self._sender.flush(deadline)
 
     def locate_in_queue(self, delegate: Delegate, message: m.Locate) -> m.LocateReply:
-        """Describe a queued file as one inline chunk. Call this through `ViewAccess.answer_locally`."""
+        """Return a location that has the content of a queued file in it, so that reading it needs no chunk server.
+
+        Call this through `ViewAccess.answer_locally`, which handles `Undecided`.
+        """
         assert self._sender.lock.locked()
         inode, name = split_request_path(message.path)
         status = delegate.view.existing(delegate.view.resolve(inode, name))
         data = self._sender.queue.content(status.version) if status.size else b""
-        if data is None:
+        if data is None:  # the content was sent already, or only an append is queued
             raise Undecided
         extent = LocatedExtent(
             handle=ChunkHandle(status.version.to_bytes(ID_SIZE, "big")),  # made up, and unique to the revision

@@ -35,12 +35,16 @@ class _Note(msgspec.Struct, array_like=True):
     """The handover record of `Rejections`."""
 
     marks: tuple[Subject, ...] = ()
-    versions: tuple[int, ...] = ()  # the revisions
+    versions: tuple[int, ...] = ()  # `Rejections.revisions`
     failed_requests: tuple[int, ...] = ()
 
 
 class Rejections:
-    """Thread-safe. `marks` and `revisions` are ordered sets that are replaced, never changed, so reads need no lock."""
+    """The marks, and the revisions of the rejected changes. Thread-safe.
+
+    `marks` and `revisions` are dictionaries that serve as ordered sets. They are replaced, never changed, so reads need
+    no lock.
+    """
 
     def __init__(self, handover: HandoverState, nodes: Nodes) -> None:
         self._handover = handover
@@ -52,8 +56,10 @@ class Rejections:
             note = msgspec.msgpack.decode(record.body, type=_Note)
             self._slot = record.slot
         self.marks = dict.fromkeys(note.marks)
-        self.revisions = dict.fromkeys(note.versions)  # which programs have seen, and which do not exist
-        self._failed_requests = note.failed_requests  # by the IDs that they have if the kernel resends them
+        self.revisions = dict.fromkeys(note.versions)  # programs have seen these, but the masters never stored them
+        # The FUSE requests that have removed a mark. If the daemon dies before it replies, the kernel resends such a
+        # request with the bit `RESENT` in its ID, and it must fail again although the mark is gone.
+        self._failed_requests = note.failed_requests
 
     def add(self, rejected: Sequence[Queued]) -> None:
         """Mark the subjects of rejected changes, and remember the revisions that they would have created."""

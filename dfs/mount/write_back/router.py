@@ -9,9 +9,9 @@ mutation there: it computes the reply, updates the view, and puts the change in 
    is not used while it runs, and afterwards forgets the entries that it names.
 3. A read is answered from the view, or waits for the queued changes that it concerns (dfs.mount.write_back.reads).
 
-`close` is deferred too, because a durable one would leave a Raft entry per file. Changes under a lock are not, because
+`close` is deferred too, because a durable one would cost a Raft entry per file. Changes under a lock are not, because
 losing one lock would reject the later changes of all programs. A delegation covers a subtree, so that `rm -r` and
-`chmod -R` need no Raft entry per directory.
+`chmod -R` need no Raft entry per directory. The package docstring defines the other terms.
 """
 
 import time
@@ -52,7 +52,7 @@ class _Full(Exception):
 
 
 class Router(Interceptor):
-    """Thread-safe. It passes all requests on until `enable`."""
+    """The interceptor that routes the mount's requests. Thread-safe. It passes all of them on until `enable`."""
 
     def __init__(
         self,
@@ -71,8 +71,8 @@ class Router(Interceptor):
         self._may_defer = may_defer
         self._current_change = current_change
         self._observe = observe
-        self._ask: Ask  # this and the next lead on to the masters
-        self._change: Mutate
+        self._ask: Ask  # passes a query on to the masters; `wrap_ask` sets it
+        self._change: Mutate  # likewise for a mutation
         self.is_enabled = False
         self.file_size_max = -1  # of the data of a deferred change; until `enable`, not even an empty file fits
         self._activity = Activity()  # the sender's lock guards this and the next
@@ -153,7 +153,7 @@ class Router(Interceptor):
     ) -> T:
         if not self.is_enabled:
             return self._change(build, reply, deadline)
-        message = build(NO_CALL)
+        message = build(NO_CALL)  # to inspect it; it gets its call ID only when it is passed on
         if type(message) in _UNORDERED:
             return self._change(build, reply, deadline)
         if isinstance(message, m.WriteBack | m.AcquireDirectory):  # the sender's own requests
@@ -165,7 +165,9 @@ class Router(Interceptor):
             answer = self.defer(message, deadline=deadline)
             if answer is not None:
                 return expect(answer, reply)
-        if self._journal.has_recorded(message):  # a replay, which was first sent before the queued changes
+        if self._journal.has_recorded(message):
+            # A replay. It was first sent before the queued changes, so it does not wait for them. The view would not
+            # show its result, so the delegate ends.
             self.sender.end()
             return self._change(build, reply, deadline)
         return self._send_direct(message, reply, deadline)
@@ -177,6 +179,7 @@ class Router(Interceptor):
         return sessions
 
     def _send_direct[T: m.Message](self, message: m.Mutation, reply: type[T], deadline: Deadline) -> T:
+        """Send a mutation after all queued changes, and make the view forget what it may have changed."""
         if self._displaces_subtree(message):
             self.sender.give_back(deadline)
         with self._view_access.suspended(deadline):
@@ -185,7 +188,7 @@ class Router(Interceptor):
             under = b""
             if delegate is not None and delegate.view.roots:
                 under = delegate.note.id  # so that the masters do not recall this mount's own delegation
-            changed_us = 0
+            changed_us = 0  # the masters' time of the change, if the reply has it; deferred changes must be later
             try:
                 answer = self._change(lambda call: replace(message, call=replace(call, under=under)), reply, deadline)
                 if isinstance(answer, m.StatReply):
@@ -257,7 +260,7 @@ class Router(Interceptor):
         sessions = self._check_rejections()
         queue_size_max = min(delegate.pace.queue_size_max, self._memory_size)
         is_queue_full = len(queue) >= QUEUED_CHANGES_MAX or queue.size >= queue_size_max
-        if is_queue_full or not number or view.is_full:
+        if is_queue_full or not number or view.is_full:  # `number` is 0 if the allowance has none left
             raise _Full
         context = Context(
             view=view,
@@ -292,13 +295,14 @@ class Router(Interceptor):
         if node is None:
             return
         directory = node if node.kind is Kind.DIRECTORY else node.parent
-        if directory is None or "/" in name:
+        if directory is None or "/" in name:  # the directory of the changed entry is not known
             return
         if delegate is not None and way_to(delegate.view, directory) is not None:  # delegated, but not loaded yet
             return
         with self.sender.lock:
-            is_climbing = isinstance(message, m.RemoveDirectory) and self._displaces_subtree(message)  # as by `rm -r`
-            if is_climbing and directory is not self._nodes.root:
+            # When `rm -r` removes a delegated directory, it continues in the parent, so acquire that at once.
+            removes_delegated = isinstance(message, m.RemoveDirectory) and self._displaces_subtree(message)
+            if removes_delegated and directory is not self._nodes.root:
                 self._activity.expect(directory.inode, time.monotonic())
             if self._is_acquiring:
                 return
@@ -309,7 +313,7 @@ class Router(Interceptor):
         self._acquire(directory, delegate, deadline)
 
     def _acquire(self, directory: Node, delegate: Delegate | None, deadline: Deadline) -> None:
-        """Try to acquire a delegation. Errors are ignored, because the mutation itself gets any that lasts."""
+        """Try to acquire a delegation. After an error, the mutation is sent directly, and has its own outcome."""
         try:
             with suppress(errors.DfsError), self._view_access.suspended(deadline):
                 if delegate is not None and len(delegate.view.roots) >= m.DELEGATED_DIRECTORIES_MAX:

@@ -6,8 +6,8 @@ mount holds all of its delegations under one random ID, that of the *delegate*. 
 1. The first `AcquireDirectory` registers it. Later ones add subtrees.
 2. One thread sends the queue with `WriteBack`. The reply says which changes were applied, and which were *rejected*.
 3. Another thread polls with `FollowRecalls`. The masters *recall* the delegations when another client needs them.
-4. After a recall, a second without changes, or a call with an unknown outcome, the delegate is *ending*: it takes no
-   more changes. Once the queue is empty, `ReturnDirectories` ends it. The next delegation gets a new delegate.
+4. After a recall, an idle period, or a call with an unknown outcome, the delegate is *ending*: it takes no more
+   changes. Once the queue is empty, `ReturnDirectories` ends it. The next delegation gets a new delegate.
 
 Neither thread needs a lock that a FUSE request can hold while it waits for the masters. A daemon that takes over sends
 the queue of its predecessor, and then returns its delegations.
@@ -56,7 +56,10 @@ log = get_logger(__name__)
 
 
 class Sender:
-    """Thread-safe. `lock` guards the fields, and is never held during a request."""
+    """Owns the queue and the current delegate, if any, and runs that delegate's two threads.
+
+    Thread-safe. `lock` guards the fields, and is never held during a request.
+    """
 
     def __init__(
         self,
@@ -76,12 +79,12 @@ class Sender:
         self.queue = Queue(handover)
         self.rejections = rejections
         self.delegate: Delegate | None = None
-        self.failure: errors.DfsError | None = None  # of the last attempt
+        self.failure: errors.DfsError | None = None  # of the sending thread's last request; None after a success
         self._attempt_count = 0  # of the requests that the sending thread has begun
         self._failed_attempt = 0  # the number of the attempt that caused `failure`
         self._due_s = _AT_ONCE  # when the next request is sent
         self._is_stopped = False
-        for record in handover.latest(DELEGATE):
+        for record in handover.latest(DELEGATE):  # the previous daemon's delegate, if it had one
             note = msgspec.msgpack.decode(record.body, type=DelegateNote)
             self.delegate = Delegate(note, record.slot)
             self.delegate.is_ending = True
@@ -90,8 +93,9 @@ class Sender:
     def reject_queue_before(self, time_ns: int) -> None:
         """Have the masters reject the whole queue if it began before a time. Call this before `resume`.
 
-        To that end it returns the delegations first. The masters then forget the delegate, and move the data of its
-        changes to the trash.
+        This keeps a queue that an earlier mount has left from overwriting the work of a later Kubernetes pod. The
+        delegations are returned before the queue is sent, so the masters no longer know the delegate, and move the data
+        of its changes to the trash.
         """
         if self.delegate is None or not self.queue:
             return
@@ -143,7 +147,7 @@ class Sender:
                     delegate.take_grant(inode, grant, asked_s)
                     delegate.slot = self._handover.replace(delegate.slot, DELEGATE, key=0, value=delegate.note)
         except errors.DfsError as error:
-            if error.may_have_happened or isinstance(error, errors.Fenced):
+            if error.may_have_happened or isinstance(error, errors.Fenced):  # it is not known what the delegate holds
                 self.end()
             elif is_new:  # the masters do not know the ID, so there is nothing to return
                 self._forget(delegate)
@@ -189,7 +193,10 @@ class Sender:
                 self._await(lambda: self.delegate is not delegate, deadline)
 
     def _await(self, is_done: Callable[[], bool], deadline: Deadline) -> None:
-        """Hurry the sending thread until `is_done`. Raise the error of an attempt that begins after this call."""
+        """Make the sending thread skip its pauses until `is_done`.
+
+        If it fails, raise its error, but only that of an attempt that began after this call: an older one may be stale.
+        """
         assert self.lock.locked()
         earlier_attempts = self._attempt_count
         while not is_done():
@@ -249,13 +256,13 @@ class Sender:
         sent_count, reply = self.batches.send(delegate, start, batch)
         sent_size = sum(queued.size for queued in batch[:sent_count])
         delegate.pace.record(sent_size, duration_s=boot_s() - began_s)
-        done = batch[: reply.count - start]
+        done = batch[: reply.count - start]  # the masters may put off the last changes
         rejected: list[Queued] = []
         for position, queued in enumerate(done, start):
             if (code := _rejection_code(reply, position)) is not None:
                 _log_rejection(queued.change, code)
                 rejected.append(queued)
-        if reply.must_return:
+        if reply.must_return:  # the results may differ from those that the mount has computed
             self.end()
             self._invalidate([entry for queued in done for entry in queued.entries])
         with self.lock:
@@ -297,7 +304,8 @@ class Sender:
     def _follow_recalls(self, delegate: Delegate) -> None:
         """Renew the lease with each poll that finds no recall. After a recall or an error, end the delegate.
 
-        Polling continues until the delegations are returned, because the leader narrows those of a silent mount.
+        Polling continues until the delegations are returned. Otherwise the leader would take the mount for
+        unresponsive, and let other clients into parts of its subtrees (dfs.master.files.delegate_tracker).
         """
         poll_s = lease_s() / POLLS_PER_LEASE
         request = m.FollowRecalls(delegate.note.id, wait_ms=math.ceil(poll_s * 1000))
@@ -336,7 +344,10 @@ def _log_rejection(change: m.DeferredChange, code: str) -> None:
 
 
 def _for_waiter(failure: errors.DfsError) -> errors.DfsError:
-    """Return the error for a call that was not sent because of a failed batch. It says nothing about its own file."""
+    """Return the error for a call that was not sent, because the batch before it has failed.
+
+    It must not suggest that the call's own file is gone, or that the call may have been applied.
+    """
     text = f"earlier changes could not be written back: {failure.message}"
     if isinstance(failure, GONE) or failure.retry is errors.Retry.UNKNOWN:
         return errors.DfsError(text)

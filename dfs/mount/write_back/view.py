@@ -7,9 +7,12 @@ the query. A query that the view cannot answer at all raises `Undecided`.
 What the masters report never replaces what is known, because it may lack an unsent change. For the same reason, entries
 are forgotten only while no change is unsent.
 
-To create an entry, the view must know that its name is free. It keeps the first page of each directory's listing. In a
-larger directory it asks for single names at first, and reads another page after every `MISSES_PER_PAGE` free ones. The
-names of those pages go into a `NameFilter`, which identifies most free names without the memory for all entries.
+To create an entry, the view must know that its name is free. It learns that in one of three ways:
+
+- A directory whose listing fits in one page is kept whole.
+- In a larger one, the view keeps the first page, and asks the masters about each other name. After every
+  `MISSES_PER_PAGE` free names it reads another page, and adds its names to a Bloom filter (`NameFilter`).
+- Once all pages are read, a name that is not in the filter is free.
 """
 
 import heapq
@@ -42,7 +45,10 @@ class Unloaded(Exception):
 
 
 def split_request_path(path: str) -> tuple[int, str]:
-    """Return the inode at which a request path starts, or 0 for a full path, and the names that follow it."""
+    """Return the inode at which a request path starts, or 0 for a full path, and the names that follow it.
+
+    For example, `paths.at_inode(7, "a", "b")` gives (7, "a/b"), and `paths.at_inode(7)` gives (7, "").
+    """
     if not path.startswith(paths.INODE_MARK):
         return 0, path
     number, _, rest = path[len(paths.INODE_MARK) :].partition("/")
@@ -82,7 +88,10 @@ class _Directory:
 
 
 class View:
-    """Not thread-safe. Paths are full cluster paths. The totals in the status of a directory are not maintained."""
+    """The known entries of the delegated subtrees. Not thread-safe.
+
+    Paths are full cluster paths. The totals in the status of a directory are not maintained.
+    """
 
     def __init__(self) -> None:
         self.roots: dict[int, str] = {}  # the paths of the delegated directories, by inode
@@ -105,7 +114,10 @@ class View:
         self._filter = NameFilter()
 
     def shrink(self, changed: str | None = None) -> None:
-        """Forget all entries, but not which names are free in the large directories outside the subtree `changed`."""
+        """Forget all entries to free memory, or because the subtree at the path `changed` may have changed.
+
+        The large directories outside that subtree keep their names in the filter, so they need not be listed again.
+        """
         old_directories = self._directories
         old_filter = self._filter
         self.clear()
@@ -157,10 +169,10 @@ class View:
             return status
         parent_path, name = _split(path)
         parent = self._directories.get(parent_path)
-        if name and parent is not None:
+        if name and parent is not None:  # try to tell from the listing, before asking for this one name
             if not parent.is_listed:
                 raise Unloaded(_page_request(parent_path))
-            if parent.unread_after is not None:
+            if parent.unread_after is not None:  # the name may be on an unread page
                 if parent.miss_count >= MISSES_PER_PAGE:
                     raise Unloaded(_page_request(parent_path, parent.unread_after))
             elif name not in parent.names:  # the whole listing was read, so only the filter can still have the name
@@ -176,7 +188,10 @@ class View:
         return status
 
     def require_listed(self, path: str) -> _Directory:
-        """Return a directory that is new or was listed. The leader expects unsent changes only in those."""
+        """Return a directory that is new or was listed.
+
+        Changes may be deferred only there: if this mount stops responding, the leader lets other clients into the rest.
+        """
         if (directory := self._directories.get(path)) is None:
             raise Undecided
         if not directory.is_listed:
@@ -231,7 +246,7 @@ class View:
     def _load_page(self, request: m.ListDirectory, page: m.ListDirectoryReply) -> None:
         """Keep the entries of a directory's first page. Of a later page, only add the names to the filter."""
         directory = self._directories.get(request.path)
-        if directory is None or directory.unread_after != request.after:  # removed or read on since the request
+        if directory is None or directory.unread_after != request.after:  # removed, or the page is no longer next
             return
         directory.unread_after = page.entries[-1].path if page.has_more else None
         directory.miss_count = 0
@@ -250,14 +265,14 @@ class View:
         old = self._statuses.get(path)
         self._statuses[path] = status
         if old is not None:
-            if status is not None and status.inode == old.inode:
+            if status is not None and status.inode == old.inode:  # the same entry, so the indexes stay as they are
                 return
             self._paths.pop(old.inode, None)
             if path in self._directories:
                 self._remove_directory(path)
         parent_path, name = _split(path)
         parent = self._directories.get(parent_path)
-        if not name or parent is None:
+        if not name or parent is None:  # a delegated directory itself, whose parent is outside the view
             return
         if status is None:
             parent.names.discard(name)

@@ -32,13 +32,16 @@ DIRECT_WAIT_S: Final = 0.05  # how long a change waits for direct mutations, bef
 
 
 class ViewAccess:
-    """Thread-safe. The sender's lock guards the view and the fields."""
+    """Runs local answers, and keeps them apart from direct mutations.
+
+    Thread-safe. The sender's lock guards the view and the fields.
+    """
 
     def __init__(self, sender: Sender, nodes: Nodes, ask: Ask) -> None:
         self._sender = sender
         self._nodes = nodes
         self._ask = ask
-        self._direct_count = 0  # the running blocks of `suspended`
+        self._direct_count = 0  # the running blocks of `suspended`, each of which counts as a direct mutation
         self._direct_ended = Condition(sender.lock)  # `sender.changed` would wake the sending thread too
 
     @contextmanager
@@ -81,8 +84,8 @@ class ViewAccess:
                     return None
                 except Unloaded as unloaded:
                     request = unloaded.request
-                    generation = delegate.view.generation
-                if not is_change and delegate.view.is_full:
+                    generation = delegate.view.generation  # `_load` drops the reply if this has advanced meanwhile
+                if not is_change and delegate.view.is_full:  # a query does not load entries beyond the limit
                     return None
             if not self._load(delegate, request, generation, deadline):
                 return None
@@ -112,7 +115,7 @@ class ViewAccess:
         try:
             reply = self._ask(replace(request, under=delegate.note.id), reply_type, deadline, is_patient=False)
         except errors.NotFound, errors.NotADirectory:
-            reply = None
+            reply = None  # the path does not exist
         except errors.InvalidName, errors.Overloaded:  # the latter if the delegation is being recalled
             return False
         with self._sender.lock:
@@ -122,7 +125,7 @@ class ViewAccess:
 
 
 def paths_of(message: Any) -> tuple[str, ...]:
-    """Return the paths of a request. One of an unknown form counts as concerning everything."""
+    """Return the paths of a request. One without path fields may concern anything, so it gets the root."""
     if hasattr(message, "path"):
         return (message.path,)
     if isinstance(message, m.Concat):
