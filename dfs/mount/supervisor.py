@@ -233,7 +233,8 @@ class Supervisor:
         except (OSError, subprocess.TimeoutExpired) as error:
             return str(error)
         if trial.returncode:
-            return trial.stderr.decode(errors="replace").strip()[-REASON_SIZE_MAX:]
+            message = trial.stderr.decode(errors="replace").strip()[-REASON_SIZE_MAX:]
+            return message or f"its trial run ended with status {trial.returncode}"
         return ""
 
     def _exec_installed(self) -> None:

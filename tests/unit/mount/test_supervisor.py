@@ -129,3 +129,15 @@ def test_upgrade_requires_a_successful_trial_run(tmp_path: Path) -> None:
         timeout=30,
     )
     assert (restarted.returncode, restarted.stdout) == (0, "served\n" * 2), restarted.stderr
+
+
+def test_a_version_that_crashes_without_a_message_is_not_executed(tmp_path: Path) -> None:
+    crashing = [sys.executable, "-c", "import os; os.kill(os.getpid(), 9)"]
+    restarted = subprocess.run(
+        [sys.executable, "-c", RESTARTED, tmp_path / "begun", *crashing],
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=30,
+    )
+    assert (restarted.returncode, restarted.stdout) == (0, "served\n" * 2), restarted.stderr
