@@ -70,11 +70,14 @@ class Attempt:
         _, root = self.source.differ("", self.wanted.status.name).roots()
         serial = self._begin(origin)
         transfer = self._new_transfer(serial)
-        transfer.apply([put_directory("", root), *transfer.divider.drafts.stale])
+        stale_draft_removals = transfer.divider.drafts.stale
+        transfer.apply([put_directory("", root), *stale_draft_removals])  # no plan has a step for the root
         if self.damaged is not None:
             self._mark_damaged(transfer, self.damaged)
         self._copy_tree(transfer)
         removals = list(self._staging_removals(transfer.divider.drafts))
+        # Moving a directory may have changed the root's mtime, so it is set again. A move always leaves a staging
+        # directory, which is either removed now, or stays with the draft of an omitted file.
         if removals or self.omissions.errors:
             transfer.apply([*removals, put_directory("", root)])
         self._check_result(root)
@@ -148,20 +151,24 @@ class Attempt:
         free_name = self.history.free_name(name_for_now(m.LOCAL_CHANGES))
         saved = snapshots.create(target.directory, free_name).name
         if self.is_repair and target.has_rewritten(unchanged_names[0], saved):
+            # A user may have restored an old snapshot of the mirror, with damaged files that `damaged` does not list.
             snapshots.remove(target.directory, saved)
-            raise OutdatedError  # a restore may have brought back damage
-        # The masters also refuse changes that a pull does not revert, which are not worth a snapshot. If the name is
-        # "", their refusal has already shown that the mirror is not empty.
-        has_local_changes = all(not name or target.differs(name, saved) for name in unchanged_names)
+            raise OutdatedError
+        # The masters' check is coarse. It also fails after a command that changed nothing, or a change of something
+        # that a pull does not revert, such as a `trusted.*` attribute. Those are not worth a snapshot. The name ""
+        # needs no comparison: the masters' refusal has shown that the mirror is not empty.
+        snapshot_names = [name for name in unchanged_names if name]
+        has_local_changes = all(target.differs(name, saved) for name in snapshot_names)
         if has_local_changes:
             self.on_saved(saved)
             return self._begin_from(saved, origin)
-        try:
+        try:  # the snapshot is needed only to begin
             return self._begin_from(saved, origin)
         finally:
             snapshots.remove(target.directory, saved)
 
     def _new_transfer(self, serial: int) -> Transfer:
+        """Return what applies the steps. Its divider cuts files into items; the matcher finds bytes to reuse."""
         name = self.wanted.status.name
         cluster = self.target.client.cluster_status()
         divider = Divider(
@@ -180,7 +187,7 @@ class Attempt:
             omissions=self.omissions,
             replication=self.target.core.replication or cluster.replication,
             serial=serial,
-            checks_quotas=last is not None and last.notes.missing_count > 0,
+            checks_quotas=last is not None and last.notes.missing_count > 0,  # a quota may have caused the omissions
         )
 
     # --- copying
@@ -228,6 +235,7 @@ class Attempt:
         self.change_count += sum(old.entry.status.kind is Kind.DIRECTORY for old in planner.renames.values())
 
     def _apply_plan(self, transfer: Transfer, planner: Planner) -> None:
+        """Apply the steps in rounds, so that old file versions can share the bytes that earlier rounds have stored."""
         versioned_prefixes = [  # relative to the mirror: "a/b/", or "" for the mirror itself
             f"{versioned.path}/".removeprefix(self.target.directory).lstrip("/")
             for versioned in self.target.versioned_below()
@@ -271,7 +279,10 @@ class Attempt:
             )
 
     def _equal_copy(self, source_name: str) -> m.IdentifiedSnapshot | None:
-        """Return the last pulled snapshot if it is partial or suspect, and this attempt has added nothing to it."""
+        """Return the last pulled snapshot if it is partial or suspect, and this attempt has added nothing to it.
+
+        `history.is_suspect` describes the mirror before this attempt, and `notes.is_suspect` one of its snapshots.
+        """
         is_imperfect = bool(self.omissions.errors) or self.history.is_suspect
         if self.is_repair or not is_imperfect:
             return None
@@ -279,7 +290,7 @@ class Attempt:
         if last is None or not self._repeats(last, source_name):
             return None
         if self.history.is_suspect and self.target.has_rewritten(last.status.name, m.PULL_PROGRESS):
-            return None  # some files were repaired, which `differs` does not detect
+            return None  # some files were repaired; `differs` misses that, because only their revisions are new
         if self.target.differs(last.status.name, m.PULL_PROGRESS):
             return None
         return last
@@ -291,11 +302,15 @@ class Attempt:
         return (
             original_id(last) == self.wanted.snapshot_id
             and last.notes.missing_count == self.omissions.count
-            and last.notes.is_suspect == self.history.is_suspect  # a damaged directory is no copy of an intact snapshot
+            # An intact snapshot cannot stand for a damaged mirror, nor a damaged snapshot for an intact mirror.
+            and last.notes.is_suspect == self.history.is_suspect
         )
 
     def _finish(self, serial: int) -> str:
-        """Give the pulled snapshot its name, and return that."""
+        """Give the pulled snapshot its name, and return that.
+
+        `is_suspect` reports only new damage. The masters keep an earlier suspicion until a repair finishes.
+        """
         target = self.target
         if not self.is_repair and not self.history.is_suspect:
             self.has_damage = any(known_damage(target, target.path(m.PULL_PROGRESS), self.omissions))

@@ -3,6 +3,11 @@
 A draft grows in the *staging directory*, which the pull creates at the top of the mirror. It is named after the content
 ID of its original, and an extended attribute records the original's revision and path. After an interruption, the next
 pull continues a draft if the original is unchanged. Otherwise it reuses those bytes of the draft that are still equal.
+Such a draft is a `Basis` (dfs.mirror.reuse).
+
+The staging directory is read through the snapshot `PULL_PROGRESS`, which shows the mirror's current state, so a draft
+is `PULL_PROGRESS/STAGING/NAME` in a request. A *content ID* identifies a file's bytes: a write changes it, and a rename
+does not. The package's docstring has the other terms.
 """
 
 import stat
@@ -50,14 +55,14 @@ class Drafts:
     def _classify(self, source: Site, snapshot: str) -> None:
         """Decide what becomes of each draft that earlier pulls have left.
 
-        - It is continued if its original still has the same revision.
+        - It is continued if its original still has the same revision, and some bytes remain to be sent.
         - It is compared with the changed original if it is longer than all newer drafts, and so has bytes they lack.
         - Otherwise it is removed.
         """
         longest: defaultdict[str, int] = defaultdict(int)  # the size of the longest useful draft, by original path
         newest_first = sorted(self._stored(), key=lambda draft: draft.revision, reverse=True)
         for entry, revision, original_path in newest_first:
-            name = entry.status.path
+            name = entry.status.path  # in a listing, this is only the name
             size = entry.status.size
             is_valid = bool(original_path) and name == str(entry.content_id)
             original = source.status(snapshot, original_path) if is_valid else None
@@ -76,6 +81,7 @@ class Drafts:
         status = self._target.status(m.PULL_PROGRESS, self.directory)
         if status is None or status.kind is not Kind.DIRECTORY:
             return
+        # A comparison with an empty directory (None) yields all entries. Unlike a listing, it has their content IDs.
         differ = self._target.differ("", m.PULL_PROGRESS)
         for difference in differ([(None, self.directory)]):
             if difference.new is not None:

@@ -2,6 +2,9 @@
 
 An unfinished pull leaves a mixture of two snapshots in the directory, and a snapshot of that mixture, `PULL_PROGRESS`.
 The promotion then restores the state before that pull.
+
+That pull may have been a *repair*, which replaces the mirror's damaged files. The rollback brings those back, so the
+files that were already repaired are kept in a snapshot.
 """
 
 from dataclasses import dataclass, replace
@@ -29,15 +32,17 @@ class Promotion:
     saved: str = ""  # a new snapshot with the local changes or the repaired files that the rollback reverted, or ""
     missing_count: int = 0  # the entries that `snapshot` lacks
     missing: tuple[str, ...] = ()  # the first of their paths
-    newer: str = ""  # a snapshot that was pulled earlier than `snapshot`, but taken later
+    # A snapshot that was pulled earlier than `snapshot`, but taken later: the source has since removed it, and the
+    # mirror has gone back to an older one. The user may prefer to restore it.
+    newer: str = ""
     is_suspect: bool = False  # damage was found, and its repair has not finished
 
 
 def promote(target: DfsClient, directory: AnyPath) -> Promotion:
     """Stop all pulls into a mirror, and roll back an unfinished one. Later pulls need `force`.
 
-    A mirror that was restored to one of its snapshots stays so. The source is not contacted.
-    Raise `NotFound` if the directory is not a mirror. The call can be repeated.
+    If a user has restored one of the mirror's snapshots since the unfinished pull, that state is kept instead. The
+    source is not contacted. Raise `NotFound` if the directory is not a mirror. The call can be repeated.
     """
     site = Site(target, directory, role="target")
     reply = site.core.change(lambda call: m.SetMirror(call, site.directory, promote=True), m.ListMirrorsReply)
@@ -59,7 +64,10 @@ def promote(target: DfsClient, directory: AnyPath) -> Promotion:
 
 
 def _state_before_pull(history: History) -> str:
-    """Return the snapshot that the last pull has recorded as the state before it, or "" if that no longer exists."""
+    """Return the snapshot that the last pull has recorded as the state before it, or "" if that no longer exists.
+
+    That is usually the last pulled snapshot. If the mirror had local changes, it is the snapshot that has saved them.
+    """
     origin = history.origin
     names = {snapshot.status.name for snapshot in history.snapshots}
     return origin.previous if origin is not None and origin.previous in names else ""
@@ -69,6 +77,7 @@ def _roll_back(site: Site, history: History, previous: str) -> tuple[str, str]:
     """Revert an unfinished pull to the snapshot `previous`, and return `Promotion.rolled_back_to` and `saved`.
 
     The restore first saves the directory in a new snapshot, which stays only if it has something that no other has.
+    If a user has already restored a snapshot, the same steps run with that one, and the restore changes no content.
     """
     snapshots = site.client.snapshots
     restored_by_user = _restored_snapshot(site, history, previous)
@@ -83,8 +92,9 @@ def _roll_back(site: Site, history: History, previous: str) -> tuple[str, str]:
             f"dfs cp -r {shell_quote(site.path(rolled_back_to))} NEW_DIRECTORY"
         ) from None
 
-    if history.is_suspect and site.has_rewritten(rolled_back_to, saved):
-        is_worth_keeping = True  # the repaired files may be the only intact copies
+    may_have_repaired_files = history.is_suspect and site.has_rewritten(rolled_back_to, saved)
+    if may_have_repaired_files:
+        is_worth_keeping = True  # they may be the only intact copies
     elif restored_by_user:
         is_worth_keeping = False  # it equals that snapshot
     else:
@@ -97,7 +107,10 @@ def _roll_back(site: Site, history: History, previous: str) -> tuple[str, str]:
 
 
 def _restored_snapshot(site: Site, history: History, previous: str) -> str:
-    """Return the snapshot to which the directory was restored after its unfinished pull, or ""."""
+    """Return the snapshot that a user has restored since the unfinished pull, or "".
+
+    This is inferred from the contents: the directory no longer equals `PULL_PROGRESS`, but equals another snapshot.
+    """
     if site.is_copy_of(m.PULL_PROGRESS):
         return ""
     by_age = sorted(history.snapshots, key=lambda snapshot: snapshot.status.created_ms)

@@ -5,9 +5,10 @@ The planner collects the names of each such file while it walks the tree. Afterw
 1. Are these all the names that matter? A comparison with the *base*, the snapshot that both clusters have, shows only
    the names that have changed. If it may have missed one, the pull must compare the whole tree afterwards.
 2. Can a file of the target be kept? It must have the wanted content, and must not stand for another file of the source.
-   If there is none, the file is written under its first name.
+   If there is none, the file is written under its first name. That too can call for a comparison of the whole tree.
 3. Which names need a `LINK`? Those that do not lead to the kept or written file, and those whose *stamps* differ. These
-   are the attributes with the version ID in a versioned directory. Each name has its own, and a `LINK` sets them.
+   are the extended attributes `STAMP_XATTR` and `PAST_XATTR`, which identify a version in a versioned directory
+   (dfs.net.stamps). Each name has its own, and a `LINK` sets them.
 
 A name is *matching* if the target already has the wanted content and attributes there, apart from the stamps.
 """
@@ -48,15 +49,17 @@ class HardLinks:
         if self._may_have_missed_names(source_file, names):
             self.needs_full_comparison = True
             if len(matching) == len(names):
-                return  # the full comparison decides how to link them
+                return  # no name needs content, so only links can be wrong, and the full comparison decides on those
 
         kept = self._kept_with_base(matching) if self._base_name else self._kept_without_base(matching)
         if kept:
             file_path = kept[0].path
             correct_paths = {name.path for name in kept if name.is_current}
         else:
+            # Suppose that `a` and `b` are one file, and that an interrupted pull has set new stamps on `a`. Only `a`
+            # then differs from the base. The write gives it a new file, to which only a full comparison can link `b`.
             if len(names) < source_file.link_count and any(map(_may_be_restamped, matching)):
-                self.needs_full_comparison = True  # the write detaches these names from the others
+                self.needs_full_comparison = True
             yield cheapest_write(names, self._base_name)
             file_path = names[0].path
             correct_paths = {file_path}
@@ -68,15 +71,18 @@ class HardLinks:
     def _may_have_missed_names(self, source_file: FileStatus, names: Sequence[FileName]) -> bool:
         """Return whether a file may have other names that the comparison with the base did not show.
 
-        A change of the file itself shows under all its names, so any others are outside the mirrored directory. But an
-        unchanged file shows only under its new names: for example, those in a directory that was moved in.
+        If the file has changed since the base, the comparison shows every name that it has in the mirrored directory.
+        The rest of its link count is then due to names outside, which do not matter. But an unchanged file shows only
+        under its new names: for example, those in a directory that was moved in. In doubt, the result is True, which
+        costs only time.
         """
         if not self._base_name or len(names) >= source_file.link_count:
             return False
         if any(name.has_base_inode for name in names):
-            return False  # this name has the same inode as in the base, so it shows because the file has changed
-        has_changed_by_ctime = source_file.ctime_us > self._base_us and not self._is_base_partial
-        return not has_changed_by_ctime
+            return False  # this name is not new, so the comparison shows it because the file itself has changed
+        if self._is_base_partial:
+            return True  # the names that the base lacks show even if the file is unchanged
+        return source_file.ctime_us <= self._base_us  # the file may be unchanged
 
     def _kept_with_base(self, matching: Sequence[FileName]) -> list[FileName]:
         """Return those of the matching names that lead to the file to keep, or none."""
@@ -125,4 +131,5 @@ def _link(name: FileName, file_path: str, source_file: FileStatus) -> Edit:
     """Return the step that makes a name a hard link to the file at `file_path`, and sets its stamps."""
     stamps = NewAttributes(xattrs=stamps_of(name.wanted))
     change = m.PulledChange(action=m.PullAction.LINK, path=name.path, source=file_path, attributes=stamps)
-    return Edit(change, links_of_source(source_file) + name.present_links)
+    # The masters update all names of two files: the one that gains this name, and the one that loses it.
+    return Edit(change, links=links_of_source(source_file) + name.present_links)

@@ -4,6 +4,9 @@ A snapshot's ID is a hash of its name, time, root inode and totals, and its copy
 snapshot also has an *origin*, whose serial orders the pulls. It is *partial* if the pull has omitted entries; its ID
 then has a suffix. It is *suspect* if it may have damaged files. The *base* is the newest snapshot that both clusters
 have, and a pull sends only the differences from it. `PULL_PROGRESS` is the snapshot of a pull that has not finished.
+
+A snapshot without an origin was taken in the directory itself. A *schedule* takes one in each *period*, such as `daily`
+or `every-5m`. A directory has at most one schedule of each `period_kind`; all intervals (`every-*`) are of one kind.
 """
 
 import re
@@ -53,7 +56,10 @@ class History:
     # --- the snapshots of this directory
 
     def complete(self) -> list[m.IdentifiedSnapshot]:
-        """Return the snapshots that can be pulled or serve as a base, oldest first."""
+        """Return the snapshots that can be pulled or serve as a base, oldest first.
+
+        These are all but `PULL_PROGRESS` and the `_SAVED` ones. Partial snapshots are included: their pull has ended.
+        """
         return sorted(filter(_is_complete, self.snapshots), key=self._chronological_order)
 
     def _chronological_order(self, snapshot: m.IdentifiedSnapshot) -> tuple[bool, int, int]:
@@ -153,7 +159,12 @@ class History:
         return interrupted + scheduled
 
     def current_copy(self, wanted: m.IdentifiedSnapshot, source_name: str) -> m.IdentifiedSnapshot | None:
-        """Return the full, trusted copy of `wanted`, unless the mirror needs a pull even though it has one."""
+        """Return the copy of `wanted` that makes a pull unnecessary, or None if a pull is needed. That is the case if:
+
+        - the directory is not, or no longer, a mirror of `source_name`;
+        - its last pull was interrupted, or it awaits a repair; or
+        - it has no copy of `wanted` that is neither partial nor suspect.
+        """
         origin = self.origin
         if origin is None or origin.is_promoted or origin.source != source_name:
             return None
@@ -165,7 +176,10 @@ class History:
         return None
 
     def base(self, source: History) -> Base | None:
-        """Return the newest of the source's snapshots that this directory has too. Either may be the original."""
+        """Return the newest of the source's snapshots that this directory has too.
+
+        Usually this directory has pulled it. After a failover, the source may have pulled it from here instead.
+        """
         bases = self._bases()
         for snapshot in reversed(source.complete()):
             if snapshot.snapshot_id in bases:
@@ -191,8 +205,12 @@ class History:
     def unconfirmed(self, source: History) -> list[m.IdentifiedSnapshot]:
         """Return the snapshots whose state the source may have lost.
 
-        The candidates are those with the last pulled version of some entry. A candidate is confirmed if the source has
-        it, or has a later snapshot that was taken in this directory, as it does after a failover and a pull back.
+        The candidates are the snapshots that may hold the newest copy of some entry: that of the last finished pull,
+        that of an unfinished one, and those before a gap, whose entry the later ones lack.
+
+        A candidate is *confirmed* if the source has it, or has a later snapshot that was taken in this directory. For
+        example, this mirror pulls S1, is promoted, and takes S2, which the old source then pulls. S2 continues from S1,
+        so the source has lost nothing, even if it no longer has S1.
         """
         source_ids = {snapshot.snapshot_id for snapshot in source.complete()}
         confirmed_times_ms = [
@@ -206,8 +224,9 @@ class History:
                 return True
             return any(time_ms > snapshot.status.created_ms for time_ms in confirmed_times_ms)
 
+        last_finished = self.pulled()[-1:]
         unfinished = [snapshot for snapshot in self.snapshots if snapshot.status.name == m.PULL_PROGRESS]
-        candidates = self._before_gaps() + self.pulled()[-1:] + unfinished
+        candidates = self._before_gaps() + last_finished + unfinished
         return [snapshot for snapshot in candidates if not is_confirmed(snapshot)]
 
     def _before_gaps(self) -> list[m.IdentifiedSnapshot]:
@@ -221,15 +240,15 @@ class History:
         still_missing: list[m.IdentifiedSnapshot] = []  # both lists have the newest first
         others: list[m.IdentifiedSnapshot] = []
         for later, earlier in pairwise(reversed(pulled)):
-            if not later.notes.missing_count:
+            if not later.notes.missing_count:  # it has every entry, which closes all earlier gaps
                 break
             newly_missing = _missing_paths(later) - _missing_paths(earlier)
             if newly_missing & _missing_paths(pulled[-1]):
                 still_missing.append(earlier)
             elif newly_missing or later.notes.missing_count > earlier.notes.missing_count:
                 others.append(earlier)
-        preferred_last = others + still_missing
-        return sorted(preferred_last[-GAPS_MAX:], key=_serial)
+        preferred_first = [*reversed(still_missing), *reversed(others)]  # each with the oldest first
+        return sorted(preferred_first[:GAPS_MAX], key=_serial)
 
     def expired(self, retention: m.Retention, source: History | None = None) -> list[str]:
         """Return the names of the pulled snapshots that `retention` does not keep.

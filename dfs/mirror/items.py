@@ -1,8 +1,14 @@
 """Turn the steps of a plan into *items*: changes of bounded size, each with the ranges of the source that it needs.
 
 A file is first described as a sequence of *runs*: data to send, holes, and bytes that the target already has. The
-latter come from the file's *donor*, a file at the target whose equal ranges the source's masters can list, or from a
-*basis*, a file at the target that must be compared block by block (dfs.mirror.reuse).
+latter come from two kinds of files at the target:
+
+- The *donor*, `write.donor`, is a copy of a file that the source still has, `write.earlier`, or else of the wanted
+  file. The source's masters can therefore list the ranges that differ.
+- A *basis* has no known original, and must be compared block by block (dfs.mirror.reuse). It is the file that the write
+  replaces, `write.present`, or a draft of another revision, one of `draft.earlier`.
+
+An `m.Donor` in a request can name either kind. The *base* is unrelated: it is the snapshot that both clusters have.
 
 A *batch* is what one request commits (dfs.mirror.transfer). If the runs exceed one batch, the file takes several items.
 All but the last extend a temporary file, its *draft* (dfs.mirror.drafts), and the last moves that into place.
@@ -28,11 +34,11 @@ from dfs.net.parts import HOLE_NUMBER, KEPT_EXTENTS_MAX, KEPT_NUMBER, FileStatus
 from dfs.rules.grouping import grouped
 
 WHOLE_SIZE_MAX: Final = 32 * 1024  # bytes; a changed file up to this size is not worth a request for its ranges
-UNCOMPARED_SIZE_MAX: Final = 256 * 1024  # the same for the requests that compare it with the target's file
+UNCOMPARED_SIZE_MAX: Final = 256 * 1024  # bytes; up to this size, a comparison with the replaced file is not worthwhile
 JOINED_SIZE_MAX: Final = 64 * 1024 * 1024  # bytes that are compared before they are passed on
-EXTENTS_PER_CHANGE: Final = 2 * KEPT_EXTENTS_MAX
+EXTENTS_PER_CHANGE: Final = 2 * KEPT_EXTENTS_MAX  # runs in one item: that many kept ones, with data between them
 SIZE_PER_WEIGHT: Final = 512  # this many bytes of paths and attributes weigh as much as an ordinary change
-RUNS_PER_WEIGHT: Final = 2  # and so do this many runs
+RUNS_PER_WEIGHT: Final = 2  # this many runs weigh as much as an ordinary change
 DATA: Final = 0  # the `Run.number` of data that is sent: the index of the batch's only chunk
 
 
@@ -99,12 +105,12 @@ class Divider:
         """Yield the items that store a file, and then those that remove the drafts of its earlier revisions."""
         draft = self.drafts.take(write)
         if write.entry.status.extent_count:
-            bases = [*draft.earlier, *self._present_basis(write)]
-            runs = self._runs(write, draft.size, bases)
+            basis_files = [*draft.earlier, *self._present_basis(write)]
+            runs = self._runs(write, draft.size, basis_files)  # after the bytes that an interrupted pull has stored
             for group in grouped(runs, lambda run: run.data_size, self.batch_size, EXTENTS_PER_CHANGE):
                 is_first = group[0].span.start == 0
                 is_last = group[-1].span.stop == write.entry.status.size
-                if is_first and not is_last:
+                if is_first and not is_last:  # a new draft needs the staging directory
                     yield edit_item(self.drafts.creation(), owner=write.path)
                 yield self._file_item(write, group, draft.path, is_first=is_first, is_last=is_last)
         else:
@@ -146,14 +152,14 @@ class Divider:
         common_size = min(present.status.size, write.entry.status.size)
         if common_size <= min(UNCOMPARED_SIZE_MAX, self.batch_size):
             return []
-        donor = m.Donor(f"{m.PULL_PROGRESS}/{write.path}", present.content_id)
+        donor = m.Donor(f"{m.PULL_PROGRESS}/{write.path}", present.content_id)  # that snapshot has the current files
         return [Basis(donor, present.status.size)]
 
-    def _runs(self, write: Write, start: int, bases: Sequence[Basis]) -> Iterator[Run]:
+    def _runs(self, write: Write, start: int, basis_files: Sequence[Basis]) -> Iterator[Run]:
         """Yield the runs of a file from `start` to its end. No run of data exceeds the size of a batch."""
         changed = self._changed_runs(write, start)
         offset = start
-        for run in _joined(self._reusing(write, changed, bases)):
+        for run in _joined(self._reusing(write, changed, basis_files)):
             if offset < run.span.start:  # the donor has the bytes between the changed runs
                 yield Run(KEPT_NUMBER, range(offset, run.span.start))
             offset = run.span.stop
@@ -192,15 +198,15 @@ class Divider:
             return m.DiffFile(old=path, new=path, old_version=0, new_version=status.version, offset=start)
         return None
 
-    def _reusing(self, write: Write, runs: Iterable[Run], bases: Sequence[Basis]) -> Iterator[Run]:
-        """Replace the data that one of `bases` has. Each offset is compared with the first basis that reaches it."""
+    def _reusing(self, write: Write, runs: Iterable[Run], basis_files: Sequence[Basis]) -> Iterator[Run]:
+        """Replace the data that a basis has. Each offset is compared with the first basis that reaches it."""
 
         def basis_of(run: Run) -> Basis | None:
             if run.number != DATA:
                 return None
-            return next((basis for basis in bases if run.span.start < basis.size), None)
+            return next((basis for basis in basis_files if run.span.start < basis.size), None)
 
-        basis_ends = sorted({basis.size for basis in bases})
+        basis_ends = sorted({basis.size for basis in basis_files})
         pieces = (piece for run in runs for piece in _split_at(run, basis_ends))
         for basis, group in groupby(pieces, key=basis_of):
             if basis is None:

@@ -4,7 +4,9 @@ Both sides are compared with a *base*, a snapshot that they have in common, and 
 side are examined. Without a common snapshot the base is empty. One algorithm thus serves the first pull, later ones,
 resumption and the reversal of local changes.
 
-Rename detection only saves work: a directory can be compared with any directory of the base, with a correct result.
+The caller (dfs.mirror.attempt) takes three phases in order: it calls `find_renames`, applies `move_directories`, and
+then applies the steps of a `Planner`, which compares each moved directory with its old place in the base. Rename
+detection only saves work: a directory can be compared with any directory of the base, with a correct result.
 
 An earlier pull may have omitted entries (dfs.mirror.omissions). At these *lacking* paths, the target's base is no copy
 of the source's, so they are compared without a base.
@@ -53,7 +55,7 @@ def move_directories(renames: Mapping[str, Located], base_name: str, staging: st
     staged_paths = {path: f"{staging}/{serial}-{number}" for number, path in enumerate(new_paths)}
     yield put_directory(staging)
     for path in new_paths:
-        in_base = f"{base_name}/{renames[path].path}"
+        in_base = f"{base_name}/{renames[path].path}"  # the masters move the live directory with the same inode
         yield Edit(m.PulledChange(m.PullAction.SET_ASIDE, staged_paths[path], donor=in_base))
     for path in new_paths:
         yield Edit(m.PulledChange(m.PullAction.PLACE, path, source=staged_paths[path]))
@@ -89,13 +91,16 @@ class Planner:
     """Walks the changed directories breadth first, and yields the steps for each name that differs.
 
     The steps may be applied while they are planned: none changes a name that the planner has yet to read.
+
+    A `Differ` takes a list of directory pairs, each (path in the base, path now), where None is an empty directory. It
+    yields the names that differ, sorted by `pair`, which is an index into that list, and then by name.
     """
 
     source: Differ  # compares the base with the wanted snapshot
     target: Differ  # compares the base with the target's current state
     staging: str  # the name of the pull's own directory, which is left alone
     base_name: str = ""  # at the target; "" if there is no base
-    base_us: int = 0  # no file in the source's base has a later ctime
+    base_us: int = 0  # a file of the source with a later ctime has changed since the base; for `HardLinks`
     renames: Mapping[str, Located] = field(default_factory=dict)  # from `find_renames`
     damaged: Container[str] = ()  # paths whose present content must not be used
     lacking: Collection[str] = ()  # paths at which the target's base is no copy of the source's
@@ -122,8 +127,12 @@ class Planner:
     # --- the walk
 
     def _compare_level(self, level: Sequence[_Directory], toward_lacking: Mapping[str, set[str]]) -> Iterator[Step]:
-        """Yield the steps for the entries of some directories, and add their subdirectories to the next level."""
-        # The names that lead to a lacking path must be visited even if neither side has changed them.
+        """Yield the steps for the entries of some directories, and add their subdirectories to the next level.
+
+        A lacking path must be reached even if neither side has changed it. If `a/b/c` is lacking, `unvisited` starts
+        with `a` for the root, `b` for `a`, and `c` for `a/b`. The main loop enters `a` and `b` if they have changed,
+        and `_visit_lacking` does so otherwise. `c` is always left to `_visit_lacking`.
+        """
         unvisited = {
             directory: set(toward_lacking[directory.base_path])
             for directory in level
@@ -151,7 +160,7 @@ class Planner:
             return
         for _, change in self._changes([parent._replace(base_path=None)]):
             if change.name in lacking_names:
-                yield from self._reconcile(parent, change)
+                yield from self._reconcile(parent, change)  # it has no `in_base`, so the parent's base is not used
 
     def _changes(self, directories: Sequence[_Directory]) -> Iterator[tuple[_Directory, _Change]]:
         """Compare some directories with the base on both sides, and merge the differences by name."""
@@ -191,7 +200,7 @@ class Planner:
             base_path = None if earlier is None else earlier.path
             self._next_level.append(_Directory(path, base_path, exists_at_target=present is not None))
         else:
-            name = FileName(
+            name = FileName(  # a path, with its file at the source, at the target and in the base
                 path=path,
                 wanted=wanted,
                 present=present,
@@ -209,7 +218,9 @@ class Planner:
                 return
             # Only the target has changed this name, so the source's differences do not show the file's other names.
             self._hard_links.needs_full_comparison = True
-        # A file with hard links at the target is stored again, even if it is current, to detach it from those.
+        # A file with hard links at the target is stored again, even if it is current, to detach it from those. That is
+        # unnecessary if the name is as in the base on both sides: its links are then those of the base, and the plan
+        # has a step for each that the source has removed or replaced.
         must_detach = bool(name.present_links) and not name.is_untouched
         if must_detach or not name.is_current:
             yield cheapest_write([name], self.base_name)

@@ -2,7 +2,11 @@
 
 The steps are divided into items (dfs.mirror.items), and the items are grouped into batches. The data of a batch becomes
 one chunk of the target, and one `ApplyPull` commits that chunk with the batch's changes. An item that fails does not
-end the pull, but is recorded as an omission (dfs.mirror.omissions).
+end the pull, but is recorded as an omission (dfs.mirror.omissions). Its `owner` is the path that is then omitted.
+
+A batch is limited by the size of its data, and by its *weight*, which estimates the masters' work in ordinary changes.
+dfs.mirror.items defines *run*, *donor* and *draft*. `change.source` is a path in the mirror, not in the source cluster:
+the file that a `LINK` links to, or the draft that a `FILE` continues.
 """
 
 from collections.abc import Container, Iterable, Iterator, Sequence
@@ -27,7 +31,9 @@ from dfs.net.parts import NewChunk, NewExtent
 from dfs.rules.small_data import PACK_SIZE
 
 CONCURRENT_BATCHES: Final = 3  # each holds up to one chunk in memory
-SLICES_PER_BATCH: Final = 4  # under a bandwidth limit, this bounds the time that an interruption loses
+# Limits `Divider.batch_size` to this many reads of a `SourceReader`. Under a bandwidth limit, those are small, so this
+# bounds the time that an interruption loses.
+SLICES_PER_BATCH: Final = 4
 LINKS_PER_WEIGHT: Final = 4  # updating this many names of a file weighs as much as an ordinary change
 
 
@@ -222,7 +228,8 @@ class Transfer:
             error = self.omissions.cause(item.change.source) or m.ErrorReply(failure.code, failure.text).error()
             self.omissions.add(item.owner, error)
             self.checks_quotas = True
-            if item.change.action is m.PullAction.FILE and item.change.source:
+            continues_draft = item.change.action is m.PullAction.FILE and bool(item.change.source)
+            if continues_draft:
                 drafts.append(item.change.source)
         return drafts
 
@@ -251,8 +258,8 @@ def _copy_into(buffer: memoryview, pieces: Iterable[bytes | DfsError]) -> int:
 def _with_extents(stored: _Stored, donor_numbers: dict[m.Donor, int]) -> m.PulledChange:
     """Return an item's change with an extent for each run. Add the donors of the runs to `donor_numbers`.
 
-    In an extent that is kept from a donor, `offset` selects the donor: 0 is that of the change, and 1 is the first in
-    `ApplyPull.donors`.
+    In an extent with data, `offset` is a position in the batch's chunk. In one that is kept from a donor, it selects
+    the donor: 0 is that of the change, and 1 is the first in `ApplyPull.donors`.
     """
     change = stored.item.change
     extents = list(change.extents)
@@ -261,9 +268,9 @@ def _with_extents(stored: _Stored, donor_numbers: dict[m.Donor, int]) -> m.Pulle
         if run.number == DATA:
             offset = data_offset
             data_offset += len(run.span)
-        elif run.donor is not None:
+        elif run.donor is not None:  # kept from a donor that the run names
             offset = donor_numbers.setdefault(run.donor, len(donor_numbers) + 1)
-        else:
+        else:  # a hole, or kept from the donor of the change
             offset = 0
         extents.append(NewExtent(chunk=run.number, offset=offset, length=len(run.span)))
     return replace(change, extents=tuple(extents))

@@ -8,6 +8,10 @@ snapshot that both clusters have. This module finds donors for two kinds of file
 - An old version has a new inode, so rename detection misses it, but it has the content ID of the file that it was. Its
   write waits until the current files have arrived, and then takes a donor from the entries that the pull has changed.
 - A restored file has a new content ID too, but the size and the mtime of the old version that it was copied from.
+
+A donor is given as `SNAPSHOT/PATH`. The snapshot is the base, or `PULL_PROGRESS`, which has what the pull has committed
+so far. If a donor has other content than the new file, `Write.earlier` names the source's file with that content, and
+only the difference from it is sent (dfs.mirror.steps).
 """
 
 from collections import defaultdict
@@ -47,8 +51,8 @@ class _ChangedFile(NamedTuple):
 class VersionSharing:
     """Reorders the steps of `planner`, and adds donors to them."""
 
-    planner: Planner
-    omitted: Container[str]  # the paths whose steps have failed so far
+    planner: Planner  # its `source` and `target` each compare one cluster with the base
+    omitted: Container[str]  # the paths whose steps have failed so far; the caller adds to it as it commits the groups
     roots: Sequence[str]  # the versioned directories of the target, as prefixes of the paths in them
 
     def rounds(self) -> Iterator[Iterable[Step]]:
@@ -119,6 +123,7 @@ class VersionSharing:
         donors = self._donors(useful_contents, replaced={write.path for write in writes})
 
         yield (_with_donor(write, donors, relatives[_current_path(write)]) for write in first_writes.values())
+        # The caller has committed that group by now, so its files can be donors, unless they have failed.
         for content, write in first_writes.items():
             if write.path not in self.omitted:
                 donors[content] = f"{m.PULL_PROGRESS}/{write.path}"
@@ -151,8 +156,9 @@ class VersionSharing:
 
     def _changed_files(self, differ: Differ) -> Iterator[_ChangedFile]:
         """Yield the files with data at each path that one side has changed since the base."""
-        base_root = "" if self.planner.base_name else None
-        for path, old, new in by_path(differ, (base_root, "")):
+        # The pair of directories to compare, old and new. "" is the root, and None stands for an empty directory.
+        roots = ("" if self.planner.base_name else None, "")
+        for path, old, new in by_path(differ, roots):
             if new is not None and new.status.extent_count:
                 yield _ChangedFile(path, new, is_in_base=False)
             if old is not None and old.status.extent_count:
@@ -169,7 +175,7 @@ def _is_lookalike(old: m.DiffEntry, new: m.DiffEntry) -> bool:
 def _lookalikes(differ: Differ, history: str, file: m.DiffEntry) -> Iterator[Located]:
     """Yield the old versions of one name in the base that have the size and the mtime of a file."""
     with suppress(NotFound, NotADirectory):
-        for version in differ([(history, None)]):
+        for version in differ([(history, None)]):  # a comparison with nothing lists the base's directory
             if version.old is not None and _is_lookalike(version.old, file):
                 yield Located(child(history, version.name), version.old)
 
@@ -188,6 +194,7 @@ def _defer_old_versions(steps: Iterator[Step], deferred: list[Write]) -> Iterato
 def _with_donor(write: Write, donors: Mapping[_Content, str], relatives: Iterable[_ChangedFile]) -> Write:
     """Give a write a donor with the same content, or else a relative, so that only the difference from that is sent."""
     if donor := donors.get(_content(write.entry)):
+        # A new `Write`, because an `earlier` left over from the plan would describe the donor that this one replaces.
         return Write(write.path, write.entry, write.links, donor=donor)
     same_id_first = sorted(relatives, key=lambda relative: relative.entry.content_id != write.entry.content_id)
     for relative in same_id_first:
