@@ -7,8 +7,9 @@ A job takes four steps:
 3. Have the chunk servers compute and verify the parity.
 4. Check that the new groups are still safe, because step 3 can take minutes, and commit them with `FormGroups`.
 
-The surplus replicas are *trimmed* (deleted) later, by dfs.master.healing. A chunk whose `replication` is 0 is used by
-no file: it is parity, or a deleted member that its group still needs for decoding.
+The surplus replicas are *trimmed* later, by dfs.master.healing: they are first removed from the chunk map, and then
+deleted from disk. A chunk whose `replication` is 0 is used by no file: it is parity, or a deleted member that its group
+still needs for decoding.
 """
 
 import random
@@ -105,8 +106,8 @@ class GroupBuilder:
         for old_group in self._replaced_groups(job):
             involved |= chunk_map.member_views(old_group)
 
-        # The old parity and the deleted members become garbage. Their garbage record would miss a replica that has been
-        # trimmed from the chunk map but is still on disk, so the job waits until that is deleted.
+        # The old parity and the deleted members become garbage, which is deleted from the servers that the chunk map
+        # lists. That would miss a replica that is half trimmed, so the job waits until it is gone from the disk too.
         unused_handles = [handle for handle, chunk in involved.items() if not chunk.replication]
         if self._healing.awaits_trim(unused_handles, server_set):
             return None
@@ -148,16 +149,23 @@ class GroupBuilder:
         ]
 
     def _place(self, job: Job, involved: Mapping[ChunkHandle, ChunkView], server_set: ServerSet) -> _PlacedJob | None:
-        """Choose the homes. Return None if the job must wait for the space that earlier jobs will free."""
+        """Choose the homes. Return None if the job must wait for the space that earlier jobs will free.
+
+        A server's free space has three tiers, from the first to be used to the last:
+
+        1. The room above the *low watermark*, which any job may use.
+        2. The room below it, which is left to users, to repair, and to jobs that free more parity than they write.
+        3. The disk's *reserve*. `Placement` uses it only on a server where the job frees about as much.
+        """
         servers = self.usable_servers(server_set)
         awaiting_space: set[ServerId] = set()
         if not _frees_space(job, involved):
-            # Such a job leaves the last free space, below the low watermark, to users and repair. If a server is about
-            # to free more than it has room for now, the job waits for that instead of using the disk reserve.
+            # A server that is about to free more than it has room for now does not offer its reserve to such a job. If
+            # the groups then fit nowhere, the job waits instead of failing.
             surplus_sizes = self._surplus_sizes()
             awaiting_space = {server.server_id for server in servers if surplus_sizes[server.server_id] > server.room}
             servers = [self._without_promised_room(server).above_watermark() for server in servers]
-        staying = [
+        staying = [  # the servers that are to remain in the cluster, even if they are down for now
             server for server in server_set if server.is_staying and server.availability is not Availability.LOST
         ]
         placement = Placement(
@@ -180,7 +188,7 @@ class GroupBuilder:
                 raise NotEnoughServers(f"too few running chunk servers have room for a member of a {group.code} group")
             homes_by_group.append(homes)
 
-        allowance = Allowance(
+        allowance = Allowance(  # the size sets the timeouts of step 3
             size=sum([chunk.length for chunk in involved.values()]),
             reserves={server.server_id for server in servers if placement.may_use_reserve(server.server_id)},
         )
@@ -284,7 +292,9 @@ class GroupBuilder:
     ) -> Losses:
         """Return the losses that a chunk must survive in its new group.
 
-        These are as many as it survives now, but no more than its replication factor or its code promises.
+        These are as many as it survives now, but no more than it is promised. A replicated chunk is promised only what
+        its replication factor gives. A coded one is also promised what the new group's `parity_count` gives, and not
+        the old group's, so that a policy can change to a code with less parity.
         """
         domain_count = len(server_set.domain_sizes)
         old_group = chunk.group

@@ -27,10 +27,13 @@ _Homes = list[ServerId | None]  # by member; None for one that has no home yet
 
 
 class Placement:
-    """Places the groups of one job, and keeps account of the space that the job uses and frees on each server.
+    """Places the groups of one *job*, which one command commits, and accounts for the space that it uses and frees.
 
-    Conversion must work on a full cluster, so a job may write into the *reserve* that each disk keeps free. It does so
-    only on a server where it frees about as much, so that the reserve is not used up.
+    Each disk keeps a *reserve* free. A server's `room` is the largest replica that it can take without the reserve, and
+    a server is *full* if that is too little. Its `free` space, on all disks, only ranks the servers.
+
+    Erasure coding must work on a full cluster, so a job may write into the reserve. It does so only on a server where
+    it frees about as much, so that the reserve is not used up.
     """
 
     def __init__(
@@ -42,11 +45,13 @@ class Placement:
         staying: Iterable[ServerSnapshot] = (),
         awaiting_space: Container[ServerId] = (),
     ) -> None:
-        """Prepare to place groups on `servers`.
+        """Prepare to place groups on `servers`, those that can be homes now.
 
-        `involved` are the job's data chunks and the members of the groups that it replaces. The copysets are made of
-        `staying`, which includes servers that are down. The servers in `awaiting_space` take no chunk while they are
-        full, whatever the job frees there.
+        - `domain_sizes`: the number of servers in each failure domain.
+        - `involved`: the job's data chunks, and the members of the groups that it replaces.
+        - `staying`: the servers that are to remain in the cluster, even if they are down. They form the copysets.
+        - `awaiting_space`: servers that will soon delete surplus replicas. The job waits for that space, so they take
+          no chunk while they are full, whatever the job frees there.
         """
         self._servers = {server.server_id: server for server in servers}
         self._domain_sizes = domain_sizes
@@ -61,16 +66,18 @@ class Placement:
                 self._freed[server_id] += chunk.length
 
     def may_use_reserve(self, server_id: ServerId) -> bool:
-        """Return whether the job may write into a server's reserve. Call this after all groups are placed.
-
-        It may if the homes need that, which `_choose_new_home` has allowed, or if it leaves the server no fuller.
-        """
-        return self._room_left(server_id) < 0 or self._freed[server_id] >= 0
+        """Return whether the job may write into a server's reserve. Call this after all groups are placed."""
+        was_placed_in_reserve = self._room_left(server_id) < 0  # `_choose_new_home` has allowed that
+        ends_no_fuller = self._freed[server_id] >= 0
+        return was_placed_in_reserve or ends_no_fuller
 
     def homes(
         self, code: Code, data: Sequence[ChunkView], barred: Sequence[Container[ServerId]]
     ) -> tuple[ServerId, ...] | None:
-        """Return the homes of the data and parity members, or None. `data[i]` is not copied to any of `barred[i]`."""
+        """Return the homes of the data and parity members, or None.
+
+        `data[i]` is not copied to any of `barred[i]`, the servers that are about to delete a replica of it.
+        """
         domain_max = domain_limit(self._domain_sizes, code.parity_count, width=len(data) + code.parity_count)
         parity_length = max([chunk.length for chunk in data])
         lengths = [chunk.length for chunk in data] + [parity_length] * code.parity_count
@@ -146,7 +153,7 @@ class Placement:
             homes[index] = self._choose_new_home(allowed, homes, length)
             if homes[index] is None:
                 return None
-        return tuple(filter(None, homes))
+        return tuple(filter(None, homes))  # every member has a home now; this only narrows the type
 
     def _homes_in_place(self, server_ids: Container[ServerId], data: Sequence[ChunkView], domain_max: int) -> _Homes:
         """Return homes for as many chunks as possible among the servers that already have their replicas."""
@@ -189,7 +196,7 @@ class Placement:
 
     def _choose_new_home(self, allowed: Sequence[ServerId], homes: _Homes, length: int) -> ServerId | None:
         """Return a server with room for a new replica, or else the full one on which the job frees the most."""
-        candidates = [
+        candidates = [  # the bytes that this job has already assigned to a server reduce its room
             self._servers[server_id].candidate(promised=self._written[server_id], load=0) for server_id in allowed
         ]
         taken = Occupancy(self._servers[home] for home in homes if home is not None)

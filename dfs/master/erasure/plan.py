@@ -9,7 +9,16 @@ existing groups that need it:
   space.
 
 A member that should be replicated again first *expands*: it regains its replicas, and only then leaves its group.
-A member whose `replication` is 0 is used by no file: it is parity, or was deleted.
+
+A data member is in one of four states:
+
+- *Claimed*: a live file under a policy uses it, and it should have that policy's code.
+- *Unclaimed*: live files use it, but none under a policy, so it should be replicated.
+- *Trashed*: only deleted files use it, such as those in the trash.
+- *Deleted*: no file uses it. Its `replication` is 0, like that of parity.
+
+A *unit* is a set of chunks that are regrouped together. Units are collected into *batches*, and a batch that is worth
+regrouping becomes a *job*. A code `covers` a replication factor if it survives the loss of as many servers.
 """
 
 import math
@@ -47,7 +56,8 @@ class Options:
     size_min: int  # bytes; a shorter chunk stays replicated
     released_by_ms: int  # if a member was deleted after this time, readers may still need its group
     is_space_short: bool = False  # delays are ignored, and jobs are as small as possible
-    # Returns the chunks that the compactor will copy. It takes a survey, so it is called only if there are candidates.
+    # Returns the chunks that the compactor will copy. Finding them is slow, so it is done on demand, and the function
+    # must cache its result.
     rewritten: Callable[[], Container[ChunkHandle]] = tuple
 
 
@@ -69,7 +79,7 @@ class Plan:
 
     jobs: list[Job] = field(default_factory=list)
     expanded: list[ChunkHandle] = field(default_factory=list)  # members whose expansion must start
-    retained: list[ChunkHandle] = field(default_factory=list)  # members whose expansion must be cancelled
+    retained: list[ChunkHandle] = field(default_factory=list)  # members that stay coded: cancel their expansion
     usage: dict[str, ErasureUsage] = field(default_factory=dict)  # by the path of a policy
     is_waiting: bool = False  # the passage of time alone makes more work
 
@@ -101,8 +111,7 @@ class _Planner:
     def __init__(self, parts: StateParts, coverage: Coverage, options: Options) -> None:
         self._parts = parts
         self._options = options
-        self._claims = coverage.claims  # by handle: the policy that covers a chunk
-        # The members that live files use, but that no policy covers any more.
+        self._claims = coverage.claims  # by handle: the policy that applies to a chunk
         self._unclaimed = coverage.unclaimed_members() if parts.chunks.groups else set()
         self._policy_codes = {policy.code for policy in parts.erasure_policies.values()}
         # By the path of a policy, and then by the field of `ErasureUsage`.
@@ -129,6 +138,8 @@ class _Planner:
         jobs: list[Job] = []
         pools: defaultdict[Code, list[_Unit]] = defaultdict(list)  # the units that can share jobs
         for unit in old_units:
+            # A stale unit is empty if no member stays coded; its job only dissolves the group. A sparse unit that
+            # cannot be placed matches neither branch, and its group stays.
             is_placeable = bool(unit.chunks) and all(chunk.code in options.placeable for chunk in unit.chunks)
             if unit.is_stale and (options.is_space_short or not is_placeable):
                 jobs += _jobs([[unit]])  # on its own, it needs the least space and the fewest servers
@@ -169,8 +180,9 @@ class _Planner:
                 usage["small_size"] += chunk.length
 
     def _category(self, chunk: ChunkView, claim: Claim, code: Code) -> str:
-        """Return the field of `ErasureUsage` in which a chunk counts."""
-        if not code.covers(chunk.replication) or chunk.length > CHUNK_LENGTH_MAX - DESCRIPTION_SIZE_MAX:
+        """Return the field of `ErasureUsage` in which a chunk counts. Only a pending chunk is to get `code` now."""
+        is_too_long = chunk.length > CHUNK_LENGTH_MAX - DESCRIPTION_SIZE_MAX  # its parity is longer by up to that much
+        if is_too_long or not code.covers(chunk.replication):
             return "excluded_size"
         if chunk.group is not None:
             return "coded_size" if chunk.group.code == code else "pending_size"
@@ -254,7 +266,7 @@ class _Planner:
         return code if code.covers(chunk.replication) else None
 
     def _code_of_deleted(self, chunk: ChunkView, group: Group) -> Code:
-        """Return the code for a member that only deleted files use, such as those in the trash. No policy covers it.
+        """Return the code for a trashed member, to which no policy applies.
 
         It keeps its code while any policy has that code. Otherwise it takes the smallest code of a policy that suits
         it, because the obsolete one could need more servers than the cluster still has.
@@ -268,9 +280,10 @@ class _Planner:
     def _is_ready(self, group: Group, *, is_stale: bool) -> bool:
         """Return whether the health of a group allows its replacement.
 
-        Repair goes first. But a stale group that is still readable waits only for `deferred` members, whose home may
-        return or can move to an existing replica. Any other repair needs a free server and may be blocked, and a
-        narrower group may be all that the remaining servers can hold.
+        A group that needs repair usually waits for it. The exception is a stale group that is still readable. Its
+        repair needs a free server, and may never happen if the remaining servers can hold only a narrower group, so it
+        is replaced without waiting. It does wait for `deferred` members, whose home may return or can move to an
+        existing replica.
         """
         health = GroupHealth(group.code, self._parts.chunks.slots(group), self._options.server_set)
         if health.is_placed:  # every member has a home that it can keep
