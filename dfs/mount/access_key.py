@@ -16,7 +16,7 @@ def options_for(key: KeyRecord, path: str, options: MountOptions) -> MountOption
     """Return the options for mounting a path with a key; raise `AccessDenied` unless it may read and list there.
 
     A *grant* gives the key rights in one directory tree. The rights that count are those anywhere in the outermost
-    granted tree that contains the path, or all rights of the key if there is none.
+    granted tree that contains the path. If none does, as for a path above the grants, those of all grants count.
 
     A mount that the key cannot write to is read-only. If the path is an ancestor of the key's grants, the mount stays
     writable, because a writable grant may be added below it later.
@@ -42,14 +42,19 @@ class OwnerMap:
     The kernel checks permissions against the IDs of the *local user*, who has mounted. Entries that the key may use
     must therefore appear to be that user's, whichever IDs the cluster has stored.
 
-    A key with an owner creates all entries as that owner, whose UID and GID are shown as those of the local user. The
-    owner's supplementary groups are shown as the local user's primary group, unless the local account has them too:
-    the kernel would otherwise deny their permissions. That GID then stands for several stored groups, so setting it
-    never moves an entry from one of them to another. For example, if the stored group 50 is shown as 1000, `chgrp 1000`
-    leaves a file of that group in group 50.
+    A key with an owner creates all entries as that owner. The IDs are shown as follows:
 
-    A key without an owner creates entries as the local user on a mount, and as the owner of their directory elsewhere.
-    The directories of its grants are then shown as the local user's, as are the entries of their owners except root.
+    Stored                                   Shown
+    the owner's UID and GID                  the local user's UID and GID
+    one of `mapped_groups`                   the local user's GID, or the kernel would deny the group's permissions
+    any other, including other `groups`      unchanged
+
+    If there are `mapped_groups`, the local GID is ambiguous, so setting it never moves an entry out of any of `groups`,
+    mapped or not. For example, if the stored group 50 is shown as 1000, `chgrp 1000` leaves a file in group 50.
+
+    A key without an owner creates entries as the local user through a mount. Through other clients, such as the command
+    line, they get the owner of their directory. The directories of its grants are shown as the local user's. So is any
+    entry with the same UID as one of those directories, unless that is root.
 
     The fields for a key with an owner and for one without are never set together. This is part of the handover state,
     so the fields must not change.
@@ -57,14 +62,14 @@ class OwnerMap:
 
     local: tuple[int, int] = (0, 0)  # UID and GID of the local user
     owner: tuple[int, int] | None = None  # UID and GID of the key's owner, if it has one
-    # For a key without an owner
+    # For a key without an owner. All grants are treated alike; the first has its own fields only to keep the format.
     directory_inode: int = 0  # of the directory of its first grant
     directory_uid: int = 0  # the owner of that directory
     more_inodes: frozenset[int] = frozenset()  # the same for its other grants
     more_uids: frozenset[int] = frozenset()
     # For a key with an owner
     groups: frozenset[int] = frozenset()  # the supplementary groups of the key's owner
-    mapped_groups: frozenset[int] = frozenset()  # those that are shown as the local GID
+    mapped_groups: frozenset[int] = frozenset()  # those of them that are shown as the local GID
 
     @staticmethod
     def maps_directories(key: KeyRecord) -> bool:

@@ -4,11 +4,12 @@ This lets the kernel cache them for a minute. While the feed is down, everything
 
 The leader numbers the changes in its feed, and each poll asks for those after the last one received. A *gap* means that
 changes may have been lost, as after an outage or with a new leader, so all caches are invalidated. The leader reports
-only the inodes in the mount's *watch*; see `dfs.mount.cache.interest`.
+only the inodes in the mount's *watch*; `Interest` is the mount's own record of them (dfs.mount.cache.interest). A gap
+discards both.
 
 One thread polls. A second one adds newly cached inodes to the watch, which also applies to the running poll.
-Neither waits for the kernel: the `Invalidator` sends the invalidations of single changes, and the `Sweeper` those of a
-gap.
+Neither waits for the kernel: the `Invalidator` sends the invalidations of single changes, from one queue per
+directory, and the `Sweeper` those of a gap.
 
 Without `start`, as on a kernel that cannot expire dentries, no thread runs, and the kernel caches everything briefly.
 """
@@ -42,7 +43,8 @@ TIMEOUT_S: Final = 1.0  # without a reply in this time, the kernel's caches are 
 RECONNECT_TIMEOUT_S: Final = 8.0
 RETRY_S: Final = 0.3  # between polls that fail
 UNAFFECTED_PAUSE_S: Final = 0.04  # after changes that affect nothing in the kernel's caches, so that more share a poll
-REPEAT_S: Final = 0.5  # each invalidation is repeated, because an older reply may have been on its way to the kernel
+# The invalidations for the feed's changes are repeated, because an older reply may have been on its way to the kernel.
+REPEAT_S: Final = 0.5
 CATCH_UP_S: Final = 2.0  # the longest wait for the invalidations of earlier changes
 CATCH_UP_POLL_S: Final = 0.01
 REGISTER_PAUSE_S: Final = 0.03  # between two registrations, so that more inodes share one
@@ -65,12 +67,20 @@ class _Repeat(NamedTuple):
     """An invalidation that is to be sent a second time."""
 
     due_s: float
-    queue: int
+    queue: int  # the node ID of its directory
     notification: Notification
 
 
 class ChangeFeed:
-    """Follows the changes of other clients from `start` until `close`."""
+    """Follows the changes of other clients from `start` until `close`.
+
+    The connection is in one of three states. `_advance` enters the second, and `_disconnect` the third.
+
+    State                    `_feed`           `_is_cached`
+    before the first reply   `NO_FEED`         True, because the previous daemon may have left long-lived entries
+    following                the leader's ID   True
+    outage                   `NO_FEED`         False
+    """
 
     def __init__(
         self,
@@ -91,8 +101,7 @@ class ChangeFeed:
         self._last = 0  # the number of the last change that was received from it
         self._polled_s = -math.inf  # when the last poll began whose invalidations are queued
         self._is_started = False
-        # Whether the kernel may hold long-lived entries, at first those of the previous daemon. False during an outage.
-        self._is_cached = True
+        self._is_cached = True  # whether the kernel may hold long-lived entries
         self._repeats: deque[_Repeat] = deque()
         self._has_ended = Event()
         self._lock = threading.RLock()  # guards the position in the feed, and gaps
@@ -165,13 +174,15 @@ class ChangeFeed:
     def reveal(self, directories: Iterable[Node], caller: k.Header) -> None:
         """Like `catch_up`, for a request that holds the kernel's locks of these directories.
 
-        This request cannot wait for the invalidations, so the next ones do; see `dfs.mount.fuse.barriers`.
+        This request cannot wait for the invalidations, so later requests in their directories do. Each such directory
+        gets a *barrier*, and its attributes are invalidated, which needs no lock. The kernel then sends a GETATTR
+        before it uses a dentry there, and that waits at the barrier (dfs.mount.fuse.barriers).
         """
         is_followed = self._is_started and self._nodes.freshness.is_tracked(time.monotonic())
         is_complete = is_followed and self._fetch() and self._sweeper.is_idle
         if not is_complete:  # it is unknown which entries have changed
             self.invalidate_directories(directories)
-        marks = self._invalidator.marks()
+        marks = self._invalidator.marks()  # by directory: an event that is set once its present queue has been sent
         self._nodes.barriers.add(marks, caller)
         for node_id in marks:
             self._send(k.invalidate_inode(node_id, with_pages=False))
@@ -179,7 +190,7 @@ class ChangeFeed:
     def _fetch(self) -> bool:
         """Queue the invalidations for the changes that are complete now. Return whether the feed had all of them."""
         if (interest := self._nodes.freshness.interest) is not None:
-            interest.exclude_running_requests()
+            interest.exclude_running_requests()  # this fetch misses the changes of inodes that they have yet to add
         self.register()
         try:
             feed, last, watch = self._position()
@@ -205,7 +216,7 @@ class ChangeFeed:
             log.exception("mount_feed_crashed")
             self._disconnect("internal error")
         finally:
-            self._nodes.track(math.inf)
+            self._nodes.track(math.inf)  # the feed is down for good, so later replies are cached only briefly
 
     def _position(self) -> tuple[int, int, int]:
         """Return the feed, the last change and the watch for a poll."""
@@ -397,18 +408,19 @@ class ChangeFeed:
     def _gap(self, *, tracked_s: float) -> None:
         """Record a gap, and invalidate the kernel's long-lived entries that no earlier gap has invalidated.
 
-        The feed is complete again from `tracked_s` on, which is `inf` at the start of an outage.
+        The feed is complete again from `tracked_s` on, which is `inf` at the start of an outage. `_feed` and
+        `_is_cached` must still describe the state before the gap.
         """
         assert self._lock.locked()
         now_s = time.monotonic()
-        self._nodes.track(tracked_s)
+        self._nodes.track(tracked_s)  # this also discards the `Interest`
         # The last gap has swept the replies before it, and those during an outage were short-lived.
         since_s = max(self._gap_s, _unexpired_since_s(now_s)) if self._is_cached else now_s
         self._sweeper.sweep(since_s)
         if self._feed != NO_FEED:  # long-lived replies may still be on their way to the kernel
             self._sweeper.sweep(now_s - REPEAT_S, delay_s=REPEAT_S)
         self._gap_s = now_s
-        self._watched_s = -math.inf
+        self._watched_s = -math.inf  # so that `poll` requests a new watch
 
 
 def _unexpired_since_s(now_s: float) -> float:

@@ -2,10 +2,21 @@
 
 The CSI driver (dfs.csi) mounts Kubernetes volumes in this way, so that pods keep running while it is upgraded. The
 descriptors are those of the FUSE device, of the handover state in memory, and of a directory for a copy of that state
-on disk. Any process that has them can take over. SIGTERM commits what it can and writes the copy, but does not unmount.
+on disk. The driver's mount service and node plugin hold them, and any process that has them can take over. SIGTERM
+commits what it can and writes the copy, but does not unmount.
 
-The descriptor of the directory keeps it locked. The copy can therefore be sent only once all descriptors are closed and
-the memory is gone, as after a reboot. No change is applied both from the memory and from the disk.
+The mount service (dfs.csi.mount_service) forks a process for each of these cases:
+
+- A volume is staged: `mount` starts with a new state.
+- The supervisor of a mount has exited: `take_over` continues from the state in memory.
+- A directory has a copy but no process, as after a reboot: `send_saved` applies the copy's changes to the cluster.
+
+There are two locks:
+
+- The directory is locked through its shared descriptor. `send_saved` can therefore run only once all descriptors are
+  closed and the memory is gone. No change is applied both from the memory and from the disk.
+- The file `MOUNTED` in it is locked by the one running supervisor. The file is also a flag: its removal *releases* the
+  mount, which tells the other processes to close their descriptors. `SavedState.remove` and `keep_sending` do that.
 
 The functions that return an exit status run in a process of their own, with the supervisor's signals blocked.
 """
@@ -87,7 +98,7 @@ def take_over(task: Task, hosted: HostedMount) -> int:
         return 0
     if not _can_continue(held):
         return _send_rest(task, held, saved)
-    saved.clear()  # the next daemon continues from the memory, so the copy on disk must never be sent
+    saved.clear()  # removes only the copy, which must never be sent, because the next daemon continues from the memory
     return _supervise(task, held, saved)
 
 
@@ -117,7 +128,8 @@ def _take_supervisor_lock(saved: SavedState) -> None:
 
 def _prepare(client: MountClient, _task: Task) -> None:
     client.cluster_status()  # fails if the cluster cannot be used
-    if any(earlier_mounts.retry()):  # it yields a warning for whatever earlier mounts have left
+    warnings = earlier_mounts.retry()  # the call wakes all their senders; the warnings are about what then remains
+    if any(warnings):
         log.warning("mount_earlier_changes_remain", directory=copies_directory().parent)
 
 
@@ -130,7 +142,7 @@ def _supervise(task: Task, held: Held, saved: SavedState, mounted: Callable[[], 
     if is_daemon:
         return status
     if status == 0 or held.is_first:  # everything is stored, or the first daemon has failed before it mounted
-        saved.remove()
+        saved.remove()  # the whole directory, which releases the mount
         return status
     if status == UNSENT_STATUS and _can_continue(held):
         # The daemon was stopped, and the mount stays for the next supervisor. The copy is needed in case this is a
@@ -142,10 +154,16 @@ def _supervise(task: Task, held: Held, saved: SavedState, mounted: Callable[[], 
 
 
 def _pods(task: Task, saved: SavedState, client: MountClient) -> Pods:
-    """Return what a daemon needs to apply the rules of dfs.mount.succession."""
+    """Return what a daemon needs to apply the rules of dfs.mount.succession.
+
+    By these, the unstored changes of a pod that has left go to the trash if they could overwrite those of a later pod.
+    """
 
     def has_left(written_ns: int) -> bool:
-        """Return whether a pod has left since a change was written. If so, report changes that are not applied."""
+        """Return whether a pod has left since a change was written.
+
+        If so, the changes that are not applied are from now on listed in a file in `saved`, for the administrator.
+        """
         has_left_since = written_ns < saved.departure_ns
         if has_left_since:  # the writer may no longer be there to get an error
             start_report(saved, task)

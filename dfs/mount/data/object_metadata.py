@@ -1,12 +1,21 @@
 """Stores the S3 metadata that programs set as an extended attribute (dfs.client.object_metadata.portable).
 
 The attribute lets tools such as tar and rsync copy the metadata of an object together with its data. A value describes
-one content, so it is verified against the file. If it does not apply to the file, it is stored as *inactive*.
+one content, and programs also copy it to other files, so it takes two separate tests:
+
+- It is *verified*: its ETag and checksum are kept only if the file's bytes yield them.
+- It *applies* if the file is a copy of the original content, or an edited version. An edited version has the original's
+  name and another mtime (`portable.applies_to`).
+
+A value that applies becomes the file's metadata: as a `replacement` of whatever the file has, as an `addition` to a
+file that has none, or as a `renewal`, an addition that also makes the attribute read exactly as before a rewrite. Any
+other value is stored as `inactive`: the attribute shows it, but the S3 gateway does not.
 
 The masters remove S3 metadata at each change of the content, but programs need not set it last:
 
-- tar sets it on an empty file, and then writes. The value is *pending*: it is part of the status in the handover
-  records of the file's handles, and it is stored again when the written file is closed.
+- tar sets it on an empty file, and then writes. The masters store the value as `pending`, or as inactive if it does not
+  apply yet. The first commit removes either, so the value is also part of the status in the handover records of the
+  file's handles. It is judged and stored again when the written file is closed.
 - `rsync --inplace` rewrites a file and expects an attribute that was already right to remain. A file that is
   completely rewritten with the same bytes therefore gets its metadata back when it is closed.
 - rsync and editors set it on a temporary file. A value that is inactive there is judged again when the file is renamed.
@@ -46,22 +55,24 @@ class ObjectMetadata:
         """Set the attribute as setxattr(2) does, or remove it if `encoded` is None.
 
         The removal of an object's metadata fails with EPERM, because tools remove attributes that they do not know.
-        Return False, and change nothing, if the request concerns an ordinary attribute of that name.
+        Return False, and change nothing, if the attribute is an ordinary one here, which the caller stores as it is.
+        That is so if neither the new value nor the file's present one is S3 metadata.
         """
         if content is not None:
             content.commit()
-        shown = self._client.core.entry(node.path, with_xattrs=True)
+        stored = self._client.core.entry(node.path, with_xattrs=True)
         # A writer may have seen the attribute, although a commit of its data has removed it since.
         was_described = content is not None and content.described is not None
-        is_removed_by_commit = was_described and PORTABLE_XATTR not in dict(shown.xattrs)
-        if not (is_removed_by_commit or portable.is_converted(shown, encoded)):
+        is_removed_by_commit = was_described and PORTABLE_XATTR not in dict(stored.xattrs)
+        is_s3_metadata = is_removed_by_commit or portable.is_converted(stored, encoded)
+        if not is_s3_metadata:
             return False
         if encoded is None:
             raise PermissionError(errno.EPERM, os.strerror(errno.EPERM))
         value = portable.decode(encoded)
         # Pending calls mean that a crashed daemon has begun this request. It has checked, and may have made the change.
         if flags and not self._calls.pending:
-            exists = PORTABLE_XATTR in portable.exported(shown)
+            exists = PORTABLE_XATTR in portable.exported(stored)
             if flags & XATTR_CREATE and exists:
                 raise AlreadyExists(f"extended attribute {PORTABLE_XATTR!r} already exists")
             if flags & XATTR_REPLACE and not (exists or is_removed_by_commit):
@@ -100,7 +111,7 @@ class ObjectMetadata:
             is_finished = self._store_pending(content, status, pending)
         else:
             is_finished = self._restore_after_rewrite(content, status, before)
-        if is_finished:
+        if is_finished:  # it was stored or given up; otherwise the next close tries again
             content.described = None
 
     def _store_pending(self, content: Content, status: FileStatus, value: portable.Portable) -> bool:
@@ -157,7 +168,7 @@ class ObjectMetadata:
             is_unchanged = dict(new.xattrs)[portable.INACTIVE] == portable.encode(value)
             if is_unchanged:
                 return
-        with self._calls.unrecorded():
+        with self._calls.unrecorded():  # a daemon that takes over derives this call from the file's state, or skips it
             self._send(node, content, new, status.version)
 
     def _sealed(self, node: Node, content: Content | None) -> FileStatus:
@@ -168,7 +179,7 @@ class ObjectMetadata:
         status = self._client.lookup(node.path)
         if not isinstance(status, GrowingStatus):
             return status
-        with self._calls.unrecorded():
+        with self._calls.unrecorded():  # a daemon that takes over skips this call if the tail is already sealed
             return self._send(node, content, with_mtime(NewAttributes(), status.mtime_ns))  # an explicit time seals
 
     def _verified(self, node: Node, status: FileStatus, value: portable.Portable) -> Metadata:
@@ -184,7 +195,7 @@ class ObjectMetadata:
     def _send(self, node: Node, content: Content | None, new: NewAttributes, revision: int = 0) -> FileStatus:
         """Set attributes on the masters, and update the cached state. A `revision` is a precondition."""
         status = send_attributes(self._client, self._nodes, node, new, revision)
-        node.no_xattrs_s = NEVER
+        node.no_xattrs_s = NEVER  # the file is no longer known to have no extended attributes
         if content is not None:
             content.update(status, is_own=True)
         return status

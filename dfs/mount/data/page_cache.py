@@ -41,7 +41,8 @@ def refresh_pages(content: Content, notify: Callable[[Notification], None] | Non
 
     `notify` sends an invalidation to the kernel. That waits for running reads, so a thread that serves requests passes
     None, and stale pages then stay. Uncommitted changes can keep reads at an old revision, in which case `revalidate`
-    returns `NO_REVISION`. With `may_commit`, those changes are then committed.
+    returns `NO_REVISION`. With `may_commit`, those changes are then committed. In both cases the pages are dropped, so
+    none is stale, and `cached_revision` stays unknown, so the next check drops them again.
     """
     node = content.node
     asked_s = time.monotonic()
@@ -53,6 +54,7 @@ def refresh_pages(content: Content, notify: Callable[[Notification], None] | Non
         content.check_lost()  # unless a restore of the masters is why the file is gone
         node.pages_s = asked_s
         return True
+    # `is_dirty=False` demands exactly this revision, even of a dirty file. At worst, that drops valid pages.
     if not may_keep_pages(node.cached_revision, revision, is_dirty=False):
         if notify is None:
             return False
@@ -67,6 +69,12 @@ def refresh_size(content: Content, sizes: InodeSizes, notify: Callable[[Notifica
 
     The GETATTR before a read is not enough, because the kernel discards its reply if a write overtakes it. An update
     waits for running requests, so a request thread passes no `notify`.
+
+    FUSE has no notification that sets a size, so this takes up to three steps (dfs.mount.fuse.inode_sizes):
+
+    1. Invalidate the attributes, which makes the kernel discard the replies in flight.
+    2. Raise the kernel's size with `extend`, which cannot lower it.
+    3. If it may still be wrong, make the kernel ask for it with `refetch`. That is slow, because it starts a process.
     """
     node = content.node
     bounds = node.kernel_size  # the range in which the kernel's size lies
@@ -75,20 +83,20 @@ def refresh_size(content: Content, sizes: InodeSizes, notify: Callable[[Notifica
     if notify is None:
         return False
     old_high = bounds.high
-    with bounds.replacing():
+    with bounds.replacing():  # the new range has only the sizes that the kernel is given from here on
         size = content.size
         bounds.include(size)
-        notify(k.invalidate_inode(node.id, with_pages=False))  # the kernel discards the replies in flight
+        notify(k.invalidate_inode(node.id, with_pages=False))
         if size:
             sizes.extend(node.id, size)
-        # That can only raise the kernel's size. If it may be too large, or the reply to a SETATTR may still overwrite
-        # it, the kernel must fetch it again.
+        # The kernel's size may be too large, or the reply to a SETATTR may still overwrite it. `content.size` is read
+        # again, because the file may have shrunk meanwhile.
         was_setattr_pending = bounds.take_pending_setattr()
-        if was_setattr_pending or max(old_high, size) > content.size:  # the file may have shrunk meanwhile
+        if was_setattr_pending or max(old_high, size) > content.size:
             path = content.find_mounted_path()
             is_fetched = path is not None and sizes.refetch(paths.to_local(path), node.shown_inode(node.inode))
             if not is_fetched:
-                bounds.forget()
+                bounds.forget()  # the kernel may have any size
     return True
 
 
@@ -97,7 +105,7 @@ def note_direct_write(node: Node) -> None:
 
     Some kernels drop the written range only before they send the write, so a read can cache the old bytes again.
     """
-    if time.monotonic() - node.paged_s < READ_RACE_S:
+    if time.monotonic() - node.paged_s < READ_RACE_S:  # `paged_s`: when the kernel last read into its page cache
         node.cached_revision = NO_REVISION
         node.pages_s = NEVER
 

@@ -19,7 +19,8 @@ from dfs.net.lock_ranges import Lock, LockKey
 from dfs.net.messages import Delegation
 from dfs.net.parts import FileLock, FileStatus, Kind, NewAttributes
 
-# The kinds 1, 2, 13 and 24 belong to dfs.mount.handover.calls, and 23 to dfs.mount.handover.positions.
+# The kinds 1, 2, 13 and 24 belong to dfs.mount.handover.calls, and 23 to dfs.mount.handover.positions. 0 marks a free
+# slot, and 12 is not in use. The next new kind is 34.
 
 # The mount as a whole
 MOUNT: Final = 3  # body: `MountNote`
@@ -39,8 +40,8 @@ STALE_PATH: Final = 33  # the path was stale; extra: the node ID; body: the name
 # The journal of an open file (dfs.mount.handover.file_journal). The key is the node ID.
 STATE: Final = 6  # extra: changes with a lower sequence number are committed; body: `FileState`
 WRITTEN: Final = 7  # extra: the offset; body: the data
-CUT: Final = 8  # a truncation; extra: the new size; it has a body if it removed no committed byte
-WHOLE: Final = 9  # all dirty ranges, which replace the earlier changes; extra: the size of the index before the data
+CUT: Final = 8  # a truncation; extra: the new size; body: a flag, "+" if it removed no committed byte, or else empty
+WHOLE: Final = 9  # replaces the earlier changes; body: a list of the dirty ranges, then their data; extra: list size
 APPENDED: Final = 10  # extra: the request; body: the data
 SENDING: Final = 11  # extra: changes with a lower sequence number are being committed
 
@@ -62,7 +63,9 @@ QUEUE_END: Final = 26  # extra: the index of the next deferred change
 DELEGATE: Final = 27  # the ID of the mount's directory delegations
 REJECTIONS: Final = 28  # the deferred changes that the masters have rejected
 
-RELEASED_FEATURES: Final = 0x985054E069  # the FUSE features of a mount whose release did not record them
+# The mask of FUSE features to assume for a mount whose release did not record it. Only a kernel with HAS_RESEND allows
+# a handover, and such a kernel has the other features too.
+RELEASED_FEATURES: Final = 0x985054E069
 
 
 class MountNote(msgspec.Struct, array_like=True):
@@ -70,7 +73,6 @@ class MountNote(msgspec.Struct, array_like=True):
 
     root: FileStatus
     chunk_size: int
-    # Earlier releases did not record them. Only a kernel with HAS_RESEND allows a handover, and it has the others too.
     features: int = RELEASED_FEATURES
     has_inodes: bool = False  # always written as true, for release 0.7.0, which otherwise addresses files by path
     owners: OwnerMap | None = None  # for a mount with an access key
@@ -93,7 +95,7 @@ class NodeNote(msgspec.Struct, array_like=True):
     name: str
     kind: Kind
     inode: int
-    salt: int
+    salt: int  # makes the inode numbers in a snapshot differ from the live ones; 0 outside snapshots
     place: str = ""  # unused
     seen: tuple[str, tuple[int, ...]] | None = None  # unused
     aliases: tuple[tuple[int, str], ...] = ()
@@ -148,8 +150,9 @@ class HeldLocksNote(msgspec.Struct, array_like=True):
 class FileState(msgspec.Struct, array_like=True):
     """An open file, apart from its changes. dfs.mount.commit.handover_record converts it.
 
-    "History" marks a copy of a field of `dfs.mount.commit.history.History`, which explains it. At most one of `is_late`
-    and `has_failed` is set; they encode the phase of the commit (dfs.mount.commit.machine).
+    The fields are in the order in which releases have added them. "History" marks a copy of a field of
+    `dfs.mount.commit.history.History`, which describes failed commits and a delayed truncation. At most one of
+    `is_late` and `has_failed` is set; they encode the phase of the commit (dfs.mount.commit.machine).
     """
 
     status: FileStatus  # of the committed revision to which the changes apply
@@ -158,20 +161,20 @@ class FileState(msgspec.Struct, array_like=True):
     is_deleted: bool = False  # unused
     located: bytes = b""  # unused
     record: tuple[bytes, int] | None = None  # the appender's identity and the sequence number of the append in flight
-    tried_size: int = 0  # History
-    emptied: Layout | None = None  # History
-    is_cut_refused: bool = False  # History
+    tried_size: int = 0  # History: the largest size that a failed commit may have given the file
+    emptied: Layout | None = None  # History: the revision that the delayed truncation has emptied
+    is_cut_refused: bool = False  # History: the program got an error for a truncation that is still to be committed
     mtime_rest_ns: int = 0  # the nanoseconds that `mtime_us` lacks
     pack: tuple[int, int] | None = None  # unused
     is_late: bool = False  # `Phase.LATE`
-    is_guarded: bool = False  # History
+    is_guarded: bool = False  # History: a commit has failed while the writers held a lock
     writers: tuple[int, ...] | None = None  # the sessions of the writing processes; None from earlier releases
     tail_serial: int = 0  # of the tail (the chunk that takes appends) which has received the last append
     uncertain: tuple[int, int] | None = None  # the revision before an append whose outcome the masters cannot tell
     clears_set_ids: bool = False  # the writes must not be stored while the file is setuid or setgid
-    empty_version: int = 0  # History, as `empty_revision`
-    is_uncertain: bool = True  # History; earlier releases did not record it
+    empty_version: int = 0  # History, as `empty_revision`: replaces `emptied` if that revision had no data
+    is_uncertain: bool = True  # History: a failed commit may have been applied; assumed for earlier releases
     has_failed: bool = False  # `Phase.FAILED`
     own_version: int = 0  # the last revision of a rewrite, which began when the writers created or emptied the file
-    is_overtaken: bool = False  # History
-    truncated: Layout | None = None  # History
+    is_overtaken: bool = False  # History: another client has written since a commit failed
+    truncated: Layout | None = None  # History: the result of a truncation that has kept appends of other clients
