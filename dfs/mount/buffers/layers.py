@@ -65,7 +65,7 @@ class Layers:
     def __init__(self, status: FileStatus, memory: Memory) -> None:
         self.lock = threading.Lock()
         self.base = status
-        self.ahead: FileStatus | None = None  # a later revision that the changes keep from becoming the base
+        self.ahead: FileStatus | None = None  # a later revision that cannot become the base yet
         self.frozen: DirtyRanges | None = None
         self.dirty = DirtyRanges(status.size)
         self.appended = _NO_APPENDS
@@ -125,13 +125,18 @@ class Layers:
         return is_queued or self.dirty.is_dirty or self.frozen is not None or bool(self.appended.data)
 
     def dirty_status(self) -> FileStatus:
-        """Return the status with the uncommitted changes applied."""
+        """Return the status with the uncommitted changes applied.
+
+        Its mtime is the queued one, or else that of the last write, or else that of the base. Its ctime is the time of
+        the last change.
+        """
         size = self.size
         base = self.base
         new = self._shown_attributes() if self.hides_mtime else self.new
         mtime_ns = self.mtime_ns or base.mtime_ns
         if new.mtime_us is not None:
             mtime_ns = new.mtime_us * 1000
+        # At most this much stored data remains: what no truncation has removed, and what is not a hole.
         stored_size = min(self.dirty.kept, self.oldest_ranges.kept, base.size - base.hole_size)
         return structs.replace(
             base,
@@ -256,7 +261,7 @@ class Layers:
         """Drop the committed ranges, and the queued attributes if they are still those that were `sent` with them."""
         assert self.lock.locked()
         self.frozen = None
-        if self.new is sent:
+        if self.new is sent:  # by identity: nothing was queued since
             self.new = NOTHING_NEW
             if self.has_writes:  # the commit of the remaining writes would overwrite the mtime, so it stays queued
                 self.new = NewAttributes(mtime_us=sent.mtime_us, mtime_rest_ns=sent.mtime_rest_ns)

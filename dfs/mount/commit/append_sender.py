@@ -92,7 +92,7 @@ class AppendSender:
             status = self._append_record(data) if is_record else None
             if status is None:
                 is_record = False
-                self._base.require_records()
+                self._base.require_records_not_lost()
                 status = self._services.committer.append_to(self._node.path, layers.base, data, layers.mtime_ns)
         except DfsError as error:
             with layers.lock:
@@ -154,7 +154,7 @@ class AppendSender:
         if self._base.is_rejected:
             raise lost_error(self._node.shown_path)
         if layers.appended.record is not None:
-            self._base.require_kept()
+            self._base.require_not_lost()
             offset, serial = self._services.appenders.append_again(file, data, *layers.appended.record)
         elif (position := self._append_new_record(file, data)) is not None:
             offset, serial = position
@@ -174,7 +174,7 @@ class AppendSender:
         layers = self._layers
         appenders = self._services.appenders
         try:
-            return appenders.append(file, data, self._save_record, self._base.require_kept)
+            return appenders.append(file, data, self._save_record, self._base.require_not_lost)
         except DfsError as error:
             if error.may_have_happened:
                 raise

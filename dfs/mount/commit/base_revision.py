@@ -33,9 +33,10 @@ class BaseRevision:
         self.tail_serial = 0  # the number of the tail with this file's last record, or 0; comparable with revisions
 
     def are_records_lost(self) -> bool:
-        """Return whether the tail with the last records is lost. Other clients' records can hide that in the size.
+        """Return whether a restore has lost the open tail to which this file has last appended a record.
 
-        A base whose revision is later than the tail was checked against it, and is lost whenever the tail is.
+        The size does not tell, because other clients may have appended as much since. The numbers of tails and of
+        revisions come from one counter. If the base is later than the tail, the check of the base covers both.
         """
         serial = self.tail_serial
         return serial > self._layers.base.version and self._services.committer.is_tail_lost(serial)
@@ -56,12 +57,12 @@ class BaseRevision:
             return outcome_of(Facts(base, None, is_rejected=is_rejected, is_lost=not is_rejected, yields=None))
         return outcome_of(self._services.committer.facts(self._node.path, base))
 
-    def require_kept(self) -> None:
+    def require_not_lost(self) -> None:
         """Raise `Conflict` if the base is lost or rejected."""
         if self.outcome().is_stale:
             raise lost_error(self._node.shown_path)
 
-    def require_records(self) -> None:
+    def require_records_not_lost(self) -> None:
         """Raise `Conflict` if records are lost, unless the commit is replaying the calls of an earlier attempt.
 
         The masters check only the revision that a call expects, and records do not change the revision.

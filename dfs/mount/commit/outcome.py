@@ -17,9 +17,9 @@ from dfs.net.parts import FileStatus
 class Outcome(enum.Enum):
     APPLIED = enum.auto()  # the file is as the changes expect it
     MERGED = enum.auto()  # another client has written since; its bytes outside the written ranges stay
-    SUPERSEDED = enum.auto()  # its revision stays whole, and the changes go to the trash
+    SUPERSEDED = enum.auto()  # the other client's revision stays whole, and the changes go to the trash
     LOST = enum.auto()  # a restore of the masters has lost their base; they go to the trash, and the handles fail
-    REJECTED = enum.auto()  # the same, because the masters have rejected a deferred change that they depend on
+    REJECTED = enum.auto()  # like LOST, but the masters have rejected a deferred change that they depend on
 
     @property
     def is_stale(self) -> bool:
@@ -53,13 +53,11 @@ class Footprint(NamedTuple):
 
 
 class Yielding(NamedTuple):
-    """Marks failed changes of a closed file, against which another client's revision is probably the later one.
+    """The later revisions to which failed changes yield. `rules.yielding` makes it, in one of two forms:
 
-    They yield to any revision if they are the whole content, were made under a lock that the other client may hold by
-    now, or are sent after an unmount, when the user may have repeated the work on a new mount. If they are the rest of
-    a file that was written in several commits, they yield only to edits that conflict with their `footprint`.
-
-    `rules.yielding` makes it, and sets `is_overtaken` and `own` only without a `footprint`.
+    - Without a `footprint`, they yield to any revision of another client. Only this form has `is_overtaken` or `own`.
+    - With one, they yield only to edits of the same bytes. `outcome_of` does not know the edits, so after SUPERSEDED
+      its caller asks the masters for them, and merges unless `Footprint.conflicts_with` them.
     """
 
     footprint: Footprint | None = None

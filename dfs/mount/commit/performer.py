@@ -111,6 +111,7 @@ class Performer:
                 self._perform_after_failure(effect)
 
     def _perform_after_failure(self, effect: Effect) -> None:
+        """Perform the rarer effects on the buffers. A new effect can go into any of the three methods."""
         layers = self._layers
         node = self._node
         match effect:

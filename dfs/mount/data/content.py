@@ -1,48 +1,53 @@
 """The content of an open file. All handles of an inode share one `Content`, so each reads what the others wrote.
 
-It joins the file's layers (dfs.mount.buffers.layers), its reader and its commit, and keeps the base revision current.
-The modules `writing`, `resizing` and `ordered_attributes` change it. A file that is only read has no `Commit` and no
-journal. Names do not appear here: a renamed or deleted file is read and committed like any other.
+It is what the handlers see of the file's layers (dfs.mount.buffers.layers), its reader and its commit. The modules
+`writing`, `resizing` and `ordered_attributes` change it. Names do not appear here: a renamed or deleted file is read
+and committed like any other. The *base* is the committed revision on which the uncommitted changes lie;
+dfs.mount.commit defines the other terms. Each `asked_s` is the time at which a status was requested from the masters.
 
-The *base* is the committed revision on which the uncommitted changes lie; dfs.mount.commit defines the other terms.
-Each `asked_s` is the time at which a status was requested from the masters. The invariants:
+To bring the base up to date, call:
 
-1. The base *follows* other clients: it moves to their latest revision, also under dirty data. It stays where it is if
-   that would alter the meaning of the changes, as during a commit or a truncation (`rules.may_follow`). It is read
-   only while `dfs.mount.cache.freshness` allows that. Writes do not depend on it, except in
-   `writing._update_before_write`.
-2. Dirty ranges and appended data do not wait at the same time: a write of one kind first commits the other.
-3. Changes take effect in program order. A change that cannot be queued commits the queue first. A truncation that
-   removes stored bytes is committed immediately, unless it empties the file and the removed revision is known
-   (dfs.master.state.content.delayed_truncation).
-4. Each change is in the handover state before its request is answered.
-5. The base never passes from a revision that a restore has lost to one of the restored state. The content becomes
-   *stale* instead: its handles fail, and later opens get a new `Content`.
-6. A change of the mode, the owner or the ACL is never queued (dfs.mount.commit.access).
+| Method | If the caller | Requests |
+| --- | --- | --- |
+| `update` | has a status from the masters | Only if it reveals a conflict or a restore. It may then commit. |
+| `take_in` | has a status that cannot reveal either | None |
+| `catch_up` | has called `update`, and needs the size to include that status | A commit, if changes are in the way |
+| `revalidate` | has no status | A lookup, and then as `update` |
+| `refresh` | has no status, and will read | One for the status and the first extents, and then as `update` |
+
+The invariants of an open file, and where they are kept:
+
+1. The base follows other clients' revisions, also under dirty data, unless the changes would then mean something else
+   (`following`). It is read only while dfs.mount.cache.freshness allows that.
+2. Changes take effect in program order. Dirty ranges and appended data never wait together: a write of one kind first
+   commits the other (`writing`).
+3. A truncation that removes stored bytes is committed at once, unless it empties the file (`resizing`).
+4. A change of the mode, the owner or the ACL is never delayed (`ordered_attributes`).
+5. Each change is in the handover state before its request is answered (dfs.mount.buffers.layers).
+6. If the masters were restored from a backup that lacks the base, the content becomes *stale*: its handles fail, and
+   later opens get a new `Content` (`check_lost`).
 """
 
 import time
 from contextlib import suppress
 
-from msgspec import structs
-
 from dfs.client.read.open_file import DfsFile, inline_bytes
 from dfs.errors import Conflict, DfsError
-from dfs.mount.buffers.append_buffer import ANY_THREAD
 from dfs.mount.buffers.layers import Layers
 from dfs.mount.cache.freshness import NEVER, is_end_current
 from dfs.mount.cache.nodes import Node
-from dfs.mount.commit import machine, rules
+from dfs.mount.commit import later_revisions, machine, rules
 from dfs.mount.commit.file_commit import Commit
 from dfs.mount.commit.lost_revisions import is_distant
 from dfs.mount.commit.services import Services
 from dfs.mount.commit.state import Phase, State
+from dfs.mount.data.following import Follower
 from dfs.mount.data.reader import Reader
+from dfs.mount.data.recovery import restore_layers
 from dfs.mount.handover.file_journal import RecoveredFile
-from dfs.mount.handover.formats import APPENDED
 from dfs.mount.remote.client import status_of
 from dfs.mount.remote.fencing import UNKNOWN, Scope, Sessions
-from dfs.mount.status import GONE, NO_REVISION, GrowingStatus, Revision, is_set_back, revision_of
+from dfs.mount.status import GONE, NO_REVISION, GrowingStatus, Revision, revision_of
 from dfs.net.parts import FileStatus
 
 
@@ -60,12 +65,12 @@ class Content:
         self._nodes = services.nodes
         self._lock = self.layers.lock
         self._reader = Reader(self._locate, services.memory, file)
-        self._commit: Commit | None = None  # until `prepare_changes`
-        self._asked_s = asked_s  # of the last reply that has confirmed the base
+        self._commit: Commit | None = None  # until `get_commit`
+        self._follower = Follower(node, self.layers, self._reader, services.nodes.freshness, asked_s)
         self._located_s = time.monotonic()
         self.is_failure_reported = False  # a program got the error of a commit, and nothing was written since
         self.granted_size = 0  # up to which the file may grow without a check of its quotas
-        # Maintained by the handlers
+        # Only dfs.mount.handlers sets these. `OpenFiles` guards `user_count`, and the others need no lock.
         self.user_count = 0  # its handles and other users; `OpenFiles` closes it after the last one
         self.last_writer = 0, UNKNOWN  # the handle and the session of the last write that this daemon has received
         self.is_writable = False  # it was opened for writing; a mapping can write after the close
@@ -77,8 +82,8 @@ class Content:
         self.described: FileStatus | None = None  # the status with S3 metadata that the open writers have started from
         self.written_size = 0  # since that status
 
-    def prepare_changes(self) -> Commit:
-        """Return the file's commit. The first call creates it, and takes the lock for that."""
+    def get_commit(self) -> Commit:
+        """Return the file's commit. The first call creates it, so that a file that is only read has none."""
         if self._commit is not None:
             return self._commit
         with self._lock:
@@ -89,7 +94,7 @@ class Content:
                     self.layers,
                     reader=self._reader,
                     scope=self.scope,
-                    update=self._update_in_commit,
+                    update_base=self._update_in_commit,
                 )
             return self._commit
 
@@ -105,32 +110,13 @@ class Content:
 
     def resume(self, found: RecoveredFile) -> None:
         """Continue from the state of the previous daemon. Call this before any other method."""
-        commit = self.prepare_changes()
+        commit = self.get_commit()
         self.resume_writers(found.state.writers)
         with self._lock:
             commit.resume(found.state)
-            self._resume_layers(found)
+            restore_layers(self.layers, found)
             commit.journal.resume(found.records)
         self._hide_mtime()
-
-    def _resume_layers(self, found: RecoveredFile) -> None:
-        record = found.state
-        layers = self.layers
-        layers.base = record.status
-        layers.new = record.new
-        layers.frozen = found.frozen
-        layers.dirty = found.dirty
-        layers.appended.data = bytearray(found.appended)
-        layers.appended.record = record.record
-        layers.appended.sending_size = found.replayed_size
-        last_change = found.records[-1]
-        if found.appended and last_change.kind == APPENDED:
-            layers.appended.expect_rest(len(last_change.body), ANY_THREAD)
-        layers.mtime_ns = record.mtime_us * 1000 + record.mtime_rest_ns
-        if layers.has_writes and not layers.mtime_ns:  # the time of a write is not always recorded
-            layers.mtime_ns = time.time_ns()
-        layers.dirty_since_s = time.monotonic() if layers.is_dirty else 0.0
-        layers.account()
 
     def resume_writers(self, sessions: tuple[int, ...] | None) -> None:
         """Add the writers that the previous daemon has recorded, if it did."""
@@ -138,7 +124,7 @@ class Content:
 
     def resume_stale(self) -> None:
         """Become stale, for a handle that was so under the previous daemon."""
-        commit = self.prepare_changes()
+        commit = self.get_commit()
         with self._lock:
             commit.report(machine.Resumed(State(phase=Phase.STALE)))
 
@@ -178,19 +164,19 @@ class Content:
 
     @property
     def is_dirty(self) -> bool:
-        """Whether a commit is needed, for the data or the attributes."""
+        """Whether anything at all is uncommitted. The next three properties are narrower."""
         with self._lock:
             return self.layers.is_dirty
 
     @property
     def has_changes(self) -> bool:
-        """Whether more than the ctime is uncommitted."""
+        """Whether the file differs from the base in more than its ctime, which a redundant chmod leaves uncommitted."""
         with self._lock:
             return self.layers.has_changes
 
     @property
     def has_dirty_data(self) -> bool:
-        """Whether there are uncommitted changes other than a truncation to size 0."""
+        """Whether the file is dirty, and is not merely an empty file that waits for its first data."""
         with self._lock:
             return self.layers.is_dirty and (self.layers.size > 0 or self.layers.frozen is not None)
 
@@ -203,11 +189,11 @@ class Content:
     @property
     def is_current(self) -> bool:
         """Whether the committed revision may be used without asking the masters."""
-        return self._nodes.freshness.is_content_current(self._asked_s, self.node)
+        return self._nodes.freshness.is_content_current(self._follower.asked_s, self.node)
 
     def expire(self) -> None:
         """Make `is_current` false until the masters have reported the status again."""
-        self._asked_s = NEVER
+        self._follower.asked_s = NEVER
 
     def dirty_status(self) -> FileStatus | None:
         """Return the status with the uncommitted changes applied, or None unless `has_changes`."""
@@ -235,26 +221,27 @@ class Content:
     def update(
         self, status: FileStatus, asked_s: float = NEVER, before: FileStatus | None = None, *, is_own: bool = False
     ) -> Revision:
-        """Take in a status that was requested at `asked_s`. Return its revision, or `NO_REVISION` if `has_changes`.
+        """Apply a status that was requested at `asked_s`.
 
+        Return the revision with which the kernel's caches can be compared, which is `NO_REVISION` if `has_changes`.
         `before` is the base at the time of the request. An even older status means that the masters were restored.
         `is_own` marks the reply to a change by this mount. Raise `Conflict` if the status is of another file.
         """
         is_newer = self._check_status(status, asked_s)
         if is_newer and self._commit is not None:
-            self._commit.check_conflicts(status)
-            self._commit.merge(status)
+            later_revisions.check_conflicts(self._commit, status)
+            later_revisions.merge(self._commit, status)
         return self.take_in(status, asked_s, before, is_own=is_own)
 
     def update_after_change(self, status: FileStatus) -> None:
-        """Do what `update` does, for a change of the content that a writer has sent directly to the masters."""
-        commit = self.prepare_changes()
+        """Apply the result of a change that a writer has sent directly to the masters, such as punching a hole."""
+        commit = self.get_commit()
         with self._lock:
             commit.report(machine.WrittenDirectly(status))
         self.update(status)
 
     def _update_in_commit(self, status: FileStatus, asked_s: float = NEVER, *, is_own: bool = False) -> None:
-        """Do what `update` does, but start no further commit."""
+        """Apply a status that a running commit has received. Unlike `update`, this never starts another commit."""
         self._check_status(status, asked_s)
         self.take_in(status, asked_s, is_own=is_own)
 
@@ -265,7 +252,7 @@ class Content:
         self.check_rejected()
         base = self.layers.base
         # Three things suggest a restore: an older revision, unless it was requested before this mount's last change; a
-        # large jump in the revision numbers; and missing records. `check_lost` finds out.
+        # large jump in the numbers, which a restore makes; and the loss of appends to a log. `check_lost` finds out.
         is_older = revision_of(status) < revision_of(base) and asked_s >= self.node.changed_s
         is_newer = revision_of(status) > revision_of(base)
         if is_older or is_distant(base, status) or (is_newer and self._are_records_lost()):
@@ -278,53 +265,13 @@ class Content:
     def take_in(
         self, status: FileStatus, asked_s: float = NEVER, before: FileStatus | None = None, *, is_own: bool = False
     ) -> Revision:
-        """Do what `update` does, but without its checks for a lost base and for conflicts. This makes no request."""
-        layers = self.layers
-        revision = revision_of(status)
+        """Apply a status without any check. The arguments and the result are those of `update`."""
         with self._lock:
             if self.is_stale:
                 return NO_REVISION
-            base = layers.base
-            has_changes = layers.has_changes
-            self._reader.newest_revision = max(self._reader.newest_revision, status.version)
-            if status.ctime_us != base.ctime_us or status.link_count != base.link_count:
-                self._take_attributes(status, asked_s, is_own=is_own)
-            is_newer = revision > revision_of(base)
-            # An older revision is no mere late reply if the base was the same at the time of the request.
-            is_restored = before is base and revision < revision_of(base) and not has_changes
-            if is_restored or (is_newer and self._may_follow(status)):
-                self._follow(status)
-            elif is_newer or layers.ahead is not None:
-                layers.follow_access(status)  # the content stays, but a chmod or chown applies at once
-            if revision <= revision_of(layers.base):
-                self._asked_s = max(self._asked_s, asked_s)
-            return NO_REVISION if has_changes else revision
-
-    def _take_attributes(self, status: FileStatus, asked_s: float, *, is_own: bool) -> None:
-        """Give the base the attributes of a later status of its revision, or the link count of another revision."""
-        layers = self.layers
-        base = layers.base
-        is_later = status.ctime_us > base.ctime_us
-        if is_set_back(status.ctime_us, base.ctime_us):  # the cluster's clock was reset, so go by the request times
-            is_later = is_own or (asked_s >= self._asked_s and self._nodes.freshness.is_latest(asked_s, self.node))
-        if is_later and revision_of(status) == revision_of(base):
-            layers.base = status
-            if self._commit is not None:
-                self._commit.journal.save_state()
-        elif status.link_count != base.link_count and (is_later or status.ctime_us == base.ctime_us):
-            layers.base = structs.replace(base, link_count=status.link_count)
-
-    def _may_follow(self, status: FileStatus) -> bool:
-        commit = self._commit
-        return commit is None or rules.may_follow(commit.state, self.layers, status, commit.yielding())
-
-    def _follow(self, status: FileStatus) -> None:
-        """Continue from a revision that another client has committed."""
-        if self._commit is None:
-            self.layers.set_base(status)
-            self._reader.file = None
-        else:
-            self._commit.report(machine.Followed(status))
+            has_changes = self.layers.has_changes
+            self._follower.take_in(self._commit, status, asked_s, before=before, is_own=is_own)
+            return NO_REVISION if has_changes else revision_of(status)
 
     def catch_up(self, status: FileStatus) -> None:
         """Commit the changes that have kept `update` from following `status`, so that the size includes its data.
@@ -338,8 +285,8 @@ class Content:
             self.take_in(status)  # a replayed commit returns an earlier revision
 
     def settle(self) -> None:
-        """See `Commit.settle`. It can change the size."""
-        self.prepare_changes().settle()
+        """Before a new change, finish a failed commit that another client has overtaken. This can change the size."""
+        later_revisions.settle(self.get_commit())
 
     def refresh(self) -> FileStatus:
         """Locate the current revision for reading, and return its status."""
@@ -366,7 +313,7 @@ class Content:
     def check_lost(self) -> None:
         """Ask the masters whether the base is lost, and become stale if it is."""
         if not self.is_stale:
-            self.prepare_changes().check_lost()
+            self.get_commit().check_lost()
 
     def check_rejected(self) -> None:
         """Become stale if the base or the uncommitted changes depend on a rejected change."""
@@ -412,8 +359,8 @@ class Content:
 
         `is_direct`: the read bypasses the page cache, so the kernel has not checked the file's size.
         """
-        layers = self.layers
-        if layers.appended.data and offset + size > layers.dirty.size:  # it has no offset until it is committed
+        layers = self.layers  # `layers.dirty.size` is the size of the file without uncommitted appends
+        if layers.appended.data and offset + size > layers.dirty.size:  # appends get their offset at the commit
             self.commit()
         if not self._may_read(offset + size, is_direct=is_direct):
             with suppress(*GONE):  # reported below, if stored bytes are needed
@@ -424,7 +371,7 @@ class Content:
             self.require_usable()
             size = max(0, min(size, layers.dirty.size - offset))
             wanted = [(offset, size)] if size else []
-            buffers = self.services.memory.read_buffers  # not zeroed, as `copy_into` would require
+            buffers = self.services.memory.read_buffers  # `copy_into` needs a zeroed buffer, which these are not
             view = memoryview(bytearray(size)) if layers.has_ranges else buffers.take(size)
             if layers.dirty.is_dirty:
                 wanted = layers.dirty.copy_into(view, offset, wanted)
@@ -443,7 +390,7 @@ class Content:
         is shorter than it expects with zeros. `dfs.mount.data.page_cache` tells it about new revisions.
         """
         with self._lock:
-            if self._reader.file is None:
+            if self._reader.file is None:  # the changes may have all the wanted bytes; if not, `read` locates the file
                 return self.layers.has_changes and self.is_current
             if not is_direct:
                 return True
@@ -479,7 +426,7 @@ class Content:
     @property
     def commit_key(self) -> int:
         """The key under which the calls of the current commit are journaled."""
-        return self.prepare_changes().journal.commit_key
+        return self.get_commit().journal.commit_key
 
     @property
     def commit_count(self) -> int:
@@ -506,9 +453,9 @@ class Content:
         return self._commit is not None and self._commit.is_due(now_s)
 
     def commit(self) -> None:
-        """Commit all earlier changes. The caller must report an error to the program."""
+        """Commit all earlier changes, or raise. The caller passes the error on to the file's writer."""
         try:
-            self.prepare_changes().run()
+            self.get_commit().run()
         except BaseException:
             self.is_failure_reported = True
             self._hide_mtime()
@@ -523,12 +470,12 @@ class Content:
                 self.services.on_new_attributes(self.node)
 
     def retry(self) -> None:
-        """Commit, for a caller that does not report an error to the file's writer."""
-        self.prepare_changes().run()
+        """Commit, or raise. The caller acts for another program, so the writer has still not seen the error."""
+        self.get_commit().run()
 
     def commit_quietly(self) -> bool:
         """Commit, and return whether that succeeded. After a failure the file stays dirty."""
-        return self.prepare_changes().run_quietly()
+        return self.get_commit().run_quietly()
 
     def commit_appends_quietly(self) -> None:
         """Try to commit the appended data, so that it gets its offset."""
@@ -543,12 +490,12 @@ class Content:
 
     def await_commit(self) -> None:
         """Wait until no other thread is committing."""
-        with self.prepare_changes().lock:
+        with self.get_commit().lock:
             pass
 
     def discard(self, error: DfsError) -> None:
         """Drop all uncommitted changes. Each open handle reports `error` once."""
-        self.prepare_changes().discard(error)
+        self.get_commit().discard(error)
 
     # --- closing --------------------------------------------------------------------------------------------
 

@@ -26,7 +26,7 @@ from dfs.net.parts import NewAttributes
 
 def set_attributes(content: Content, new: NewAttributes) -> None:
     """Change attributes, ordered after all earlier changes. `NOTHING_NEW` changes only the ctime."""
-    commit = content.prepare_changes()
+    commit = content.get_commit()
     layers = content.layers
     is_access = sets_access(new)
     is_only_mtime = not is_access and new.mtime_us is not None and not new.xattrs
@@ -45,7 +45,7 @@ def set_attributes(content: Content, new: NewAttributes) -> None:
 
 def _send(content: Content, new: NewAttributes) -> None:
     """Store attributes with a call of their own."""
-    commit = content.prepare_changes()
+    commit = content.get_commit()
     commit.require_usable()
     try:
         status = send_attributes(content.services.client, content.services.nodes, content.node, new)
@@ -67,7 +67,7 @@ def _queue_ctime_instead(content: Content, new: NewAttributes) -> bool:
     rsync sets the mode that it has created a file with, and tar and SQLite the owner. A lookup, which needs no Raft
     entry, confirms that no other client has changed them since.
     """
-    commit = content.prepare_changes()
+    commit = content.get_commit()
     client = content.services.client
     if not content.is_new or commit.state.clears_set_ids or not is_redundant(content.status, new):
         return False
@@ -102,7 +102,7 @@ def _commit_with(content: Content, new: NewAttributes) -> bool:
     try:
         # A commit has the fencing token and the UID of the file's writers, which may not be those of the caller.
         is_separate = bool(client.delegations.fence()) or layers.author.uid != current_uid.get()
-        return content.prepare_changes().run(None if is_separate else new)
+        return content.get_commit().run(None if is_separate else new)
     except DfsError as error:
         if error.may_have_happened:
             raise
@@ -117,7 +117,7 @@ def _may_overtake(content: Content, new: NewAttributes) -> bool:
     """Return whether a change of access may be stored before the uncommitted changes."""
     layers = content.layers
     assert layers.lock.locked()
-    state = content.prepare_changes().state
+    state = content.get_commit().state
     if layers.is_in_flight or sets_access(layers.new):  # their commit may set attributes too, and undo `new`
         return False
     if new.mtime_us is not None or not may_join_commit(new):  # it sets more than the mode, the owner or a minimal ACL
@@ -136,7 +136,7 @@ def _has_set_ids(new: NewAttributes) -> bool:
 
 def clear_set_ids_at_commit(content: Content) -> None:
     """Make the next commit clear any set-id bits before it stores data. This makes no request."""
-    commit = content.prepare_changes()
+    commit = content.get_commit()
     with content.layers.lock:
         commit.report(machine.SetIdsMarked(must_clear=True))
 

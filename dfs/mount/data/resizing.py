@@ -1,18 +1,23 @@
 """Truncates or extends an open file.
 
-Each change of the size is first buffered, like a write. What follows depends on the change:
+Each change of the size is first buffered, like a write. Whether it is then committed before its call returns depends on
+the change:
 
-- An extension, or a truncation that removes only uncommitted bytes, waits for the next commit.
-- A truncation that removes stored bytes is committed before its call returns, and is undone if that fails.
-- The exception is a truncation to size 0, as by `O_TRUNC`. It is *delayed*: it is committed with the data that follows
-  it, and dfs.mount.commit.truncation merges it with what other clients write meanwhile.
+| Change | Committed |
+| --- | --- |
+| An extension, or a truncation that removes only uncommitted bytes | Later, with the data |
+| A truncation that removes stored bytes | At once. If that fails, it is undone. |
+| A truncation to size 0 with a `layout`, as by `O_TRUNC` | Later: it is *delayed* until the data that follows |
+| Any other truncation, if another client's revision is *ahead* of the base | At once, to remove that data too |
 
-dfs.mount.commit defines the terms.
+As an example of the last, a program writes 50 bytes to an empty file, another client stores 100, and the program
+truncates to 20. That removes no byte of the base, but the file must end at 20. dfs.mount.commit defines the terms.
 """
 
 from typing import NamedTuple
 
 from dfs.errors import DfsError, DiskFull, NotEnoughServers, QuotaExceeded
+from dfs.mount.buffers.layers import Layers
 from dfs.mount.commit import machine, rules
 from dfs.mount.commit.lost_revisions import is_distant
 from dfs.mount.commit.state import Savepoint
@@ -31,6 +36,10 @@ class _Request(NamedTuple):
     draft: bytes
     is_resent: bool
     wants_commit: bool  # even if it removes no byte of the base
+
+    def may_be_committed(self, layers: Layers) -> bool:
+        """Return whether the truncation is committed at once, unless it can be delayed."""
+        return self.wants_commit or self.size < layers.dirty.kept
 
 
 class _Buffered(NamedTuple):
@@ -57,49 +66,54 @@ def truncate(
     `is_immediate`: commit in any case, because no close will follow.
     `is_resent`: the previous daemon may have begun it, so it cannot be undone.
     """
-    content.prepare_changes()
+    assert layout is None or size == 0
+
+    # 1. Refuse what cannot be stored, and finish the earlier changes that are in the way.
     check_size(content, size)
     if not is_immediate and not is_resent:
         check_quotas(content, size)
     _settle_earlier_changes(content, size, layout, is_immediate=is_immediate)
 
-    # A truncation must also remove what another client has stored in a revision that is not the base yet.
-    hidden = _hidden_revision(content, layout) if size <= content.layers.size else None
-    request = _Request(size, layout, draft, is_resent=is_resent, wants_commit=is_immediate or hidden is not None)
+    # 2. Change the size in the buffers.
+    ahead = _revision_ahead(content, layout) if size <= content.layers.size else None
+    request = _Request(size, layout, draft, is_resent=is_resent, wants_commit=is_immediate or ahead is not None)
     buffered = _buffer_in_order(content, request)
 
-    if buffered.is_delayed:  # it has made the latest revision the base, so nothing is hidden any more
+    # 3. Commit, as the table in the module's docstring says.
+    if buffered.is_delayed:  # it has made the latest revision the base, so none is ahead any more
         if is_immediate:
             _commit_truncation(content, buffered.saved)
     elif buffered.removes_stored_bytes or request.wants_commit:
         _commit_truncation(content, buffered.saved)
-        if hidden is not None:
-            _truncate_merged(content, request, hidden)
+        if ahead is not None:
+            _truncate_merged(content, request, ahead)
 
+    # 4. An empty file starts a rewrite, and its earlier losses no longer matter.
     if size == 0:
         record_empty(content)
         content.services.abandoned.forget(content.node.inode)
 
 
-def _truncate_merged(content: Content, request: _Request, hidden: FileStatus) -> None:
-    """Repeat a truncation if its commit has merged the changes with a hidden revision of another size.
+def _truncate_merged(content: Content, request: _Request, ahead: FileStatus) -> None:
+    """Truncate once more if the commit has left the other client's bytes beyond the new size.
 
-    That happens if the truncation has removed only uncommitted bytes, so that the commit had none to send.
+    That happens if no byte of the base was removed, so that the commit had only data to send. The revision that was
+    ahead is now a part of the base, so the second truncation removes stored bytes, and needs no third.
     """
-    content.take_in(hidden)
+    content.take_in(ahead)
     if content.layers.size != request.size:
         truncate(content, request.size, is_immediate=True, is_resent=request.is_resent)
 
 
 def record_empty(content: Content) -> None:
-    """Order the next writes of an empty file before the appends of other clients, as after a delayed truncation."""
-    commit = content.prepare_changes()
+    """Tell the state machine that a program has created or emptied the file."""
+    commit = content.get_commit()
     with content.layers.lock:
         commit.report(machine.Emptied())
 
 
 def merge_before_resize(content: Content, size: int, status: FileStatus) -> None:
-    """Commit the changes that hide a later revision, so that a truncation takes one commit and can be undone."""
+    """If `status` is ahead, commit first. The truncation then needs no `_truncate_merged`, and can be undone."""
     if not status.size or revision_of(status) <= revision_of(content.layers.base):
         return
     try:
@@ -107,24 +121,23 @@ def merge_before_resize(content: Content, size: int, status: FileStatus) -> None
     except DiskFull, NotEnoughServers, QuotaExceeded:  # a program may truncate what cannot be stored
         if size >= content.size:
             raise
-    content.take_in(status)  # also after an error: a replayed commit returns an earlier revision
+    content.take_in(status)  # the commit may have failed, or repeated a call whose result precedes `status`
 
 
 def _settle_earlier_changes(content: Content, size: int, layout: Layout | None, *, is_immediate: bool) -> None:
     """Commit or give up the changes that cannot share a commit with a truncation."""
     layers = content.layers
-    # A refused extension could not be undone if its commit had stored earlier data.
+    # An undo restores the whole savepoint, so the commit of an extension must not also store earlier data.
     extends_dirty_file = is_immediate and layers.has_ranges and size > layers.size
     if layers.appended.data or extends_dirty_file:
         content.commit()
-    will_drop_changes = size == 0 and layout is not None
-    if not will_drop_changes:
+    if layout is None:  # a delayed truncation drops failed changes instead
         content.settle()
     if layout is not None and is_distant(layers.base, layout.status):  # a restore may lie between them
         content.check_lost()
 
 
-def _hidden_revision(content: Content, layout: Layout | None) -> FileStatus | None:
+def _revision_ahead(content: Content, layout: Layout | None) -> FileStatus | None:
     """Return a later revision with data that the uncommitted changes have kept from becoming the base."""
     layers = content.layers
     with layers.lock:
@@ -140,11 +153,11 @@ def _buffer_in_order(content: Content, request: _Request) -> _Buffered:
     A truncation that is committed now must wait, or raise: behind an unanswered commit it would fail, and yet take
     effect later. A delayed one only tries to finish the commit, so that it can start from the later revision `layout`.
     """
-    commit = content.prepare_changes()
+    commit = content.get_commit()
     layers = content.layers
     layout = request.layout
     with layers.lock:
-        must_wait = request.wants_commit or request.size < layers.dirty.kept
+        must_wait = request.may_be_committed(layers)
         has_later_layout = layout is not None and revision_of(layout.status) > revision_of(layers.base)
         if not must_wait and not has_later_layout:
             return _buffer(content, request)
@@ -157,24 +170,23 @@ def _buffer_in_order(content: Content, request: _Request) -> _Buffered:
             if must_wait and is_unanswered:
                 raise
         with layers.lock:
-            if layout is not None:
+            if layout is not None:  # matters only if that commit is still unanswered
                 commit.report(machine.TruncatingBehindCommit(layout))
             return _buffer(content, request)
 
 
 def _buffer(content: Content, request: _Request) -> _Buffered:
     """Apply a truncation to the layers, and tell the state machine which kind it is."""
-    commit = content.prepare_changes()
+    commit = content.get_commit()
     layers = content.layers
     assert layers.lock.locked()
     size = request.size
     commit.require_usable()
-    may_be_committed = request.wants_commit or size < layers.dirty.kept
-    saved = _savepoint(content) if may_be_committed and not request.is_resent else None
+    saved = _savepoint(content) if request.may_be_committed(layers) and not request.is_resent else None
 
     is_delayed = False
     removes_stored_bytes = False
-    if size == 0 and request.layout is not None and rules.may_delay_truncation(commit.state, layers, request.layout):
+    if request.layout is not None and rules.may_delay_truncation(commit.state, layers, request.layout):
         commit.report(machine.TruncationDelayed(request.layout))
         is_delayed = True
     elif rules.removes_stored_bytes(commit.state, layers, size):
@@ -184,7 +196,7 @@ def _buffer(content: Content, request: _Request) -> _Buffered:
     if size != layers.dirty.size:  # a new change, of whose failure no program has been told
         content.is_failure_reported = False
     if rules.extends_late_changes(commit.state, layers, size) and content.services.has_writers(content.node):
-        commit.report(machine.Written())
+        commit.report(machine.Written())  # a running program continues the failed changes of a closed file
     layers.truncate(size, request.draft)
     return _Buffered(is_delayed=is_delayed, removes_stored_bytes=removes_stored_bytes, saved=saved)
 
@@ -195,7 +207,7 @@ def _savepoint(content: Content) -> Savepoint | None:
     if layers.is_in_flight:
         return None
     return Savepoint(
-        state=content.prepare_changes().state,
+        state=content.get_commit().state,
         base=layers.base,
         ranges=layers.dirty.copy(),
         new=layers.new,
@@ -207,7 +219,7 @@ def _savepoint(content: Content) -> Savepoint | None:
 
 def _commit_truncation(content: Content, saved: Savepoint | None) -> None:
     """Commit a truncation, or raise. It has succeeded if only the data that precedes it could not be stored."""
-    commit = content.prepare_changes()
+    commit = content.get_commit()
     layers = content.layers
     with commit.lock:
         was_cut = layers.dirty.kept < layers.base.size

@@ -27,9 +27,11 @@ def write(content: Content, offset: int, data: memoryview, draft: bytes = b"", *
     """Buffer a write. If the memory is full, commit, and raise the commit's error.
 
     `draft` identifies the file handle; see `DirtyRanges.attribute_to`.
-    `is_mapped`: the data comes from a mapping, so it is already acknowledged and no quota refuses it early.
+    `is_mapped`: the data comes from a mapping, so it is already acknowledged and no quota refuses it early. It is not
+    committed before the reply even if the descriptor is closed, so programs need `msync`. The kernel sends scattered
+    pages in many requests and does not mark the last, so 2,000 pages would take about 300 Raft entries instead of two.
     """
-    commit = content.prepare_changes()
+    commit = content.get_commit()
     layers = content.layers
     services = content.services
     end = offset + len(data)
@@ -41,7 +43,7 @@ def write(content: Content, offset: int, data: memoryview, draft: bytes = b"", *
     state = commit.state
     if state.phase is Phase.LATE:  # an earlier writer has left failed changes, which may be superseded by now
         _update_before_write(content)
-        commit.settle()
+        content.settle()
         state = commit.state
     if state.history.empty_revision and not layers.has_ranges:  # the first write to an emptied file
         _update_before_write(content)
@@ -87,7 +89,7 @@ def _update_before_write(content: Content) -> None:
 
 def append(content: Content, data: memoryview, request: int = 0, thread: int = 0) -> None:
     """Buffer an O_APPEND request of a thread. After an error nothing of it is buffered."""
-    commit = content.prepare_changes()
+    commit = content.get_commit()
     layers = content.layers
     check_size(content, content.size + len(data))
     if not layers.appended.is_continued_by(thread):
@@ -162,7 +164,7 @@ def check_quotas(content: Content, size: int) -> None:
     try:
         _check_growth(content, size)
     except QuotaExceeded as error:
-        content.prepare_changes().cancel_rewrite(error)
+        content.get_commit().cancel_rewrite(error)
         raise
 
 
@@ -180,7 +182,7 @@ def _check_growth(content: Content, size: int) -> None:
         is_exact = not was_committing and _growth(content, size) == growth and layers.frozen is None
         if is_exact:
             raise
-        with content.prepare_changes().lock:  # waits for the running commit
+        with content.get_commit().lock:  # waits for the running commit
             granted = refusals.check_growth(content.node, _growth(content, size), layers.base.replication)
     content.granted_size = size + granted
 

@@ -29,6 +29,7 @@ import re
 import pytest
 
 from dfs.mount.commit import effects, machine, rules
+from dfs.mount.commit.machine import transition
 from dfs.mount.commit.state import Phase
 from dfs.mount.data.content import Content
 from tests.support.mount.commit_search.alphabets import LARGE, SMALL
@@ -105,7 +106,7 @@ def test_large_alphabet_keeps_the_contract(name):
 # A mutation, the small alphabet that detects it, and the violation that it causes.
 DETECTIONS = [
     (
-        Mutation(machine._failed, "ordered.append(effects.ScheduleRetry())", "pass"),
+        Mutation(transition.failed, "ordered.append(effects.ScheduleRetry())", "pass"),
         "retries",
         "no commit is scheduled",
     ),
@@ -165,7 +166,7 @@ DETECTIONS = [
         "nothing may have been written since the copy",
     ),
     (
-        Mutation(machine._succeeded, "if state.needs_retry:", "if True:"),
+        Mutation(transition.succeeded, "if state.needs_retry:", "if True:"),
         "restores",
         "reached the restored file|given up without a report",
     ),

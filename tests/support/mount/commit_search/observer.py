@@ -6,7 +6,7 @@ from typing import NamedTuple
 from unittest.mock import patch
 
 from dfs.mount.buffers.layers import Layers
-from dfs.mount.commit import append_sender, base_revision, effects, file_commit, machine, performer
+from dfs.mount.commit import append_sender, base_revision, effects, file_commit, machine, performer, range_sender
 from dfs.mount.commit.state import Phase, State
 from tests.support.mount.commit_search.choices import Violation, require
 from tests.support.mount.commit_search.snapshots import Buffers
@@ -32,7 +32,7 @@ class Observer:
     def installed(self) -> Iterator[None]:
         with ExitStack() as stack:
             stack.enter_context(patch.object(performer, "step", self._step))
-            for module in (append_sender, base_revision, file_commit, performer):
+            for module in (append_sender, base_revision, file_commit, performer, range_sender):
                 stack.enter_context(patch.object(module, "log", _Log()))
             yield
 

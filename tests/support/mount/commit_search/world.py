@@ -67,7 +67,7 @@ class World:
         node: Any = Node()
         self.content = Content(self._services, node, base, asked_s=0.0)
         self.content.user_count = 1
-        self.commit = self.content.prepare_changes()
+        self.commit = self.content.get_commit()
         self.layers = self.content.layers
 
     def load(self, snapshot: Snapshot, choices: Choices) -> None:

@@ -1,0 +1,142 @@
+"""The events of a commit of dirty ranges: they are frozen, and then stored or not. Pure.
+
+A commit can take several calls to the masters, so a failure has three kinds:
+
+| Failure | The ranges | The retry |
+| --- | --- | --- |
+| A call has no reply | stay frozen | repeats the same calls |
+| A call has failed | are dirty again | starts anew from the base |
+| The same, after other calls have succeeded | are dirty again | starts from the revision that those have made |
+
+dfs.mount.commit.history describes the fields of `state.history`.
+"""
+
+from msgspec.structs import replace
+
+from dfs.errors import DfsError
+from dfs.mount.buffers.dirty_ranges import DirtyRanges
+from dfs.mount.buffers.layers import Layers
+from dfs.mount.commit import effects, rules
+from dfs.mount.commit.changes import Committed
+from dfs.mount.commit.effects import Effect
+from dfs.mount.commit.history import NO_HISTORY, History
+from dfs.mount.commit.machine.transition import Event, Step, failed, succeeded, with_base, with_history
+from dfs.mount.commit.state import Phase, State
+from dfs.mount.layout import layout_after
+from dfs.net import messages as m
+from dfs.net.parts import FileStatus, NewAttributes
+
+
+class RangesDue(Event, frozen=True):
+    """The dirty ranges are about to be sent."""
+
+    def apply(self, state: State, layers: Layers) -> Step:
+        assert state.phase is not Phase.STALE, "the changes of a stale file would reach other content"
+        assert layers.frozen is None, "one commit at a time"
+        return Step(state, (effects.FreezeRanges(),))
+
+
+class RangesStored(Event, frozen=True, kw_only=True):
+    """The frozen ranges are committed, or they are superseded and a copy of them is saved."""
+
+    ranges: DirtyRanges
+    done: Committed
+    sent_attributes: NewAttributes | None  # see `effects.AdoptCommit`
+    last_call: m.Message | None  # the last one that has succeeded
+
+    def apply(self, state: State, layers: Layers) -> Step:
+        status = self.done.status
+        reports = self._reports(state)
+        if isinstance(self.last_call, m.CommitFile) and self._must_repeat_truncation(state, layers):
+            state = with_history(state, truncated=layout_after(self.last_call, status))
+            return Step(state, (*reports, effects.SaveState(), effects.ThawRanges(), effects.AbortCommit()))
+
+        # The located extents are still of use only if no byte of the base was cut, and no attempt has changed them.
+        is_overwrite = 0 < layers.base.size == self.ranges.kept and not state.history.tried_size
+        adopt = effects.AdoptCommit(
+            done=self.done,
+            sent_attributes=self.sent_attributes,
+            overwrites=self.ranges if is_overwrite else None,
+        )
+        has_met_others = self.done.is_superseded or self.done.is_merged
+        is_own = not has_met_others and rules.is_rewrite(state, layers)
+        state = replace(
+            state,
+            own_revision=status.version if is_own else 0,
+            history=NO_HISTORY if status.size else History(empty_revision=status.version),
+        )
+        success = succeeded(state, layers)
+        return Step(success.state, (*reports, *success.effects, adopt))
+
+    def _reports(self, state: State) -> tuple[Effect, ...]:
+        if self.done.is_superseded:
+            return (effects.ReportAbandoned(),)
+        if self.done.is_cut_skipped and state.phase is Phase.LATE:
+            reason = "a truncation that had returned an error may not have been applied, because the file has changed"
+            return effects.LogDiscard(reason), effects.ReportAbandoned()
+        return ()
+
+    def _must_repeat_truncation(self, state: State, layers: Layers) -> bool:
+        """Return whether these ranges are only a truncation to size 0, and must be committed again with later data.
+
+        A program runs `> f`, another client appends "log", and the truncation is committed, which leaves "log". If the
+        program has written "new" at offset 0 meanwhile, an ordinary commit would overwrite "log". So the truncation
+        stays dirty, and its next commit gives "newlog". That works only if it was sent as a `CommitFile`.
+        """
+        status = self.done.status
+        if self.ranges.size or not status.size:
+            return False
+        is_emptied_since = state.history.empty_revision > status.version  # a replay returns an earlier revision
+        return bool(layers.dirty.written) or is_emptied_since
+
+
+class RangesFailed(Event, frozen=True, kw_only=True):
+    """The frozen ranges could not be committed, or the copy of superseded ones could not be saved."""
+
+    error: BaseException
+    is_guarded: bool  # the writers held a lock
+    is_unanswered: bool  # a call has no reply, and can be sent again under the same ID
+    stored: FileStatus | None  # the revision that the earlier calls of the attempt have made
+
+    def apply(self, state: State, layers: Layers) -> Step:
+        assert layers.frozen is not None, "only frozen ranges are sent"
+        failure = failed(state, self.error, is_guarded=self.is_guarded)
+        if self.is_unanswered:
+            return Step(failure.state, (*failure.effects, effects.SaveState()))
+
+        stored = self.stored
+        is_certain = isinstance(self.error, DfsError) and not self.error.may_have_happened
+        # If the program has cut into the frozen ranges since, the stored part may have bytes that must go. The retry
+        # cannot build on it, and treats it as the unknown result of a failed attempt.
+        is_truncated_since = layers.dirty.kept < layers.frozen.size
+        if stored is not None and is_truncated_since:
+            stored = None
+            is_certain = False
+        history = state.history
+        # A later truncation is compared with `tried_size`. One from before the first attempt is already a part of it.
+        thaw = effects.ThawRanges(forgets_min_size=not history.tried_size)
+        state = with_history(
+            failure.state,
+            tried_size=max(history.tried_size, layers.frozen.size),
+            is_uncertain=history.is_uncertain or not is_certain,
+        )
+        thawing = (*failure.effects, effects.SaveState(), thaw)
+        if stored is None:
+            return Step(state, (*thawing, effects.AbortCommit()))
+        # `PartStored` ends the commit in the handover state instead, together with the change of the base.
+        return Step(state, thawing, then=PartStored(status=stored, is_certain=is_certain))
+
+
+class PartStored(Event, frozen=True, kw_only=True):
+    """The first calls of a failed commit have made the revision `status`, from which the retry continues."""
+
+    status: FileStatus
+    is_certain: bool  # the call that has failed had no effect
+
+    def apply(self, state: State, layers: Layers) -> Step:
+        adopt = effects.AdoptPart(status=self.status, has_truncation=rules.is_cut(state, layers))
+        state = replace(state, own_revision=self.status.version if rules.is_rewrite(state, layers) else 0)
+        state = with_history(
+            state, emptied=None, truncated=None, is_cut_refused=False, is_uncertain=not self.is_certain
+        )
+        return Step(with_base(state, self.status), (adopt,))
