@@ -10,8 +10,8 @@ the lock. All ordinary locks share the *holder ID*, and all delegations the *del
 
 1. The masters invalidate the ID. The mount notices when they reject a renewal, a lock request or a token
    (`_on_fenced`).
-2. The locks that no other client has taken move to a valid ID (`OrdinaryLocks.on_replace`, `LockDelegate.salvage`).
-   Those that remain under the invalid ID are the lost ones.
+2. The locks that no other client has taken move to a valid ID (`OrdinaryLocks.on_replace`,
+   `LockDelegate.return_unrevoked`). Those that remain under the invalid ID are the lost ones.
 3. While a process holds a lost lock, `take` fails on that file, and `_fencing_token` still returns the invalid ID. The
    commits that depend on the lock therefore fail, and their data stays dirty.
 4. After the last unlock (`give_up`), `OrdinaryLocks.remove` or `LockDelegate.recover` calls `_discard` to drop that
@@ -20,9 +20,11 @@ the lock. All ordinary locks share the *holder ID*, and all delegations the *del
 The other parts are in this package:
 
 - `delegation_policy` decides which files are delegated.
-- `lock_delegate` acquires and returns the delegations, and describes their states.
+- `lock_delegate` acquires and returns the delegations. Its `locked` and `usable` both hold the mutex of a file's
+  delegation for a block. `usable` first confirms that locks may be granted under it, which an unlock does not need.
+- `held_delegation` has the states of a delegation, and explains its `note`, the record of its locks.
 - `ordinary_locks` records the locks that the masters have granted.
-- `fencing` decides which mutations depend on a lock.
+- `fencing` decides which mutations depend on a lock: those of its file, and those by its *session* (see setsid(2)).
 """
 
 from collections.abc import Callable
@@ -34,7 +36,8 @@ from dfs.mount.handover.state import HandoverState
 from dfs.mount.remote.client import MountClient
 from dfs.mount.remote.delegation_policy import LockUsage
 from dfs.mount.remote.fencing import DirtyFiles, Scope, Sessions, current_change, protects, session_of
-from dfs.mount.remote.lock_delegate import NOT_RELEASED, HeldDelegation, LockDelegate
+from dfs.mount.remote.held_delegation import HeldDelegation
+from dfs.mount.remote.lock_delegate import NOT_RELEASED, LockDelegate
 from dfs.mount.remote.ordinary_locks import OrdinaryLocks, file_lock_of, key_of, range_of
 from dfs.net import messages as m
 from dfs.net.lock_ranges import SNAPSHOT_INODES, Lock, LockKey, first_conflict, with_lock, without_range
@@ -115,7 +118,7 @@ class DelegatingHolder:
     def is_lost(self, lock: FileLock) -> bool:
         """Return whether the locks on a file are known to be lost. After a rejected token, this asks the masters."""
         self._holder.verify()
-        self._delegate.salvage()  # this sets `is_revoked`
+        self._delegate.return_unrevoked()  # this sets `is_revoked`
         key = key_of(lock)
         held = self._delegations.get(key)
         if held is not None and held.is_revoked:
@@ -218,20 +221,20 @@ class DelegatingHolder:
     # --- revalidating the file of a new lock ----------------------------------------------------------------
 
     def revalidation(self, lock: FileLock) -> Callable[[], None] | None:
-        """Return a function to call once the file of a new lock has been revalidated.
+        """Return None if the file of a new lock needs no revalidation, and otherwise a function to call after it.
 
         To *revalidate* a file is to update the mount's caches of it, so that a new holder sees what the previous one
-        wrote. Return None if that is needless: the file had it, and has been locked under a delegation ever since.
+        wrote. Under a delegation, that is needed once each time the file goes from unlocked to locked.
         """
         held = self._delegations.get(key_of(lock))
         if held is None:
-            return lambda: None  # every ordinary lock needs it, so there is nothing to record
+            return lambda: None  # needed for every ordinary lock, so there is nothing to record
         if held.is_revalidated:
             return None
 
         def mark_done() -> None:
-            held.is_revalidated = True
-            held.was_revalidated = True
+            held.is_revalidated = True  # until the next lock on the unlocked file
+            held.was_revalidated = True  # until the delegation ends
 
         return mark_done
 
@@ -245,7 +248,7 @@ class DelegatingHolder:
     def give_up(self, lock: FileLock) -> None:
         """Unlock a range. If the masters cannot be reached, they are told later."""
         key = key_of(lock)
-        self._delegate.salvage()  # after a revocation, this may turn the lock into an ordinary one
+        self._delegate.return_unrevoked()  # after a revocation, this may turn the lock into an ordinary one
         with self._delegate.locked(key) as held:
             if held is not None:
                 self._unlock_delegated(held, lock)
@@ -260,16 +263,18 @@ class DelegatingHolder:
     def _unlock_delegated(self, held: HeldDelegation, lock: FileLock) -> None:
         """Unlock a range locally. If the delegation is being returned, also keep the unlock for the masters."""
         note = held.note
-        is_returning = note.returned is not None
+        is_returning = held.is_returning
         remaining = tuple(without_range(note.locks, range_of(lock)))
         if remaining == note.locks:  # the owner has no delegated lock in the range
+            # It may have an ordinary one, granted while another thread requested the delegation. If that request had an
+            # unknown outcome, the file has both the ordinary lock and a returning delegation.
             if is_returning and self._masters_may_have(lock):
-                self._holder.owe(lock)  # an ordinary lock may have overtaken a request for the delegation
+                self._holder.owe(lock)  # sends the unlock in the background
             return
         if is_returning:
             note.unlocks += (lock,)
         # While data that was written under the lock may be uncommitted, its commits must keep the fencing token.
-        note.has_dirty_data = self._delegate.is_lost or self._files.has_failed_commits(held.scope)
+        note.has_dirty_data = self._delegate.is_id_rejected or self._files.has_failed_commits(held.scope)
         self._delegate.set_locks(held, remaining)
         if len(remaining) >= m.DELEGATED_LOCKS_MAX:  # the unlock has split a lock
             with suppress(errors.DfsError):  # the background thread continues a failed return
@@ -296,7 +301,7 @@ class DelegatingHolder:
                 break
         # The ordinary locks are read second, because a concurrent return moves locks there.
         holder_id, is_holder_lost = self._ordinary.token(change, self._protects)
-        if is_holder_lost:
+        if is_holder_lost:  # this ID alone gets the mutation rejected
             return holder_id
         return delegate_id + holder_id
 
@@ -308,7 +313,7 @@ class DelegatingHolder:
         if current_change.get() is not None:  # this thread's mutation was rejected, and may be repeated
             with suppress(errors.DfsError):
                 self._fetch_grants()  # they determine which locks it depends on; see `protects`
-            self._delegate.await_salvage()
+            self._delegate.await_unrevoked()
 
     def _discard(self, lost: list[Scope]) -> None:
         """Drop the dirty data that depends on lost locks, now that their processes have released them."""

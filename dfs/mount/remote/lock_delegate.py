@@ -1,23 +1,18 @@
 """The life of the mount's lock delegations: acquiring, confirming and returning them, and recovering from their loss.
 
-Under a *delegation*, the mount grants the locks of one file itself (dfs.mount.remote.delegations). It holds all of its
-delegations under one ID, that of the *delegate*. When another client wants a lock, the masters *recall* the delegation,
-and the mount *returns* it: the locks under it become ordinary locks, which the masters manage. If the mount does not
-answer in time, the masters *revoke* the delegation, which also makes the delegate's ID invalid for good.
+Under a *delegation*, the mount grants the locks of one file itself (dfs.mount.remote.delegations). When another client
+wants a lock, the masters *recall* the delegation, and the mount *returns* it: the locks under it become ordinary locks,
+which the masters manage. dfs.mount.remote.held_delegation describes the states of a delegation, and its `note`.
 
-A delegation is in one of these states:
+The mount holds all of its delegations under one random ID, that of the *delegate*. The first request for a delegation
+*registers* the ID with the masters, and later requests fail if they do not know it. If the mount does not answer a
+recall in time, the masters *revoke* that delegation, and *reject* the ID from then on. The mount recovers in three
+steps:
 
-- *Held* (`note.returned` is None): locks are granted locally. The first lock on an unlocked file confirms the
-  delegation with a linearizable read, so two clients are never granted conflicting locks, whatever their clocks do.
-- *Returning* (`note.returned` is set): it was recalled or is old, or the outcome of a call is unknown. No lock is
-  granted until the masters have taken over the locks in `returned`. Unlocks that happen meanwhile are sent afterwards.
-- *Lost* (`is_revoked`): new locks on the file fail until its processes have released the lost ones.
-
-All delegations share the ID, so one revocation affects them all. The mount recovers in three steps:
-
-1. The masters reject the ID in some request, and `note_rejection` sets `is_lost`.
-2. `salvage` returns each delegation. The masters still take back those that they have not revoked, whose locks thus
-   survive. The others get `is_revoked`.
+1. A request with the ID fails with `Fenced`. Before the caller gets that error, `DelegationCalls.on_fenced` calls
+   `note_rejection` (through `DelegatingHolder`), which sets `is_id_rejected`.
+2. `return_unrevoked` tries to return each delegation. The masters still take back those that they have not revoked,
+   whose locks thus survive. The others get `is_revoked`, and their locks are *lost*.
 3. Once the processes have released all lost locks, `_start_over` discards the dirty data that may have been written
    under them, and takes a new ID.
 
@@ -28,7 +23,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from enum import Enum, auto
 from typing import Final
 
 from dfs import errors
@@ -38,6 +33,7 @@ from dfs.mount.handover.state import HandoverState
 from dfs.mount.remote.client import MountClient
 from dfs.mount.remote.delegation_policy import LockUsage, is_due_for_return
 from dfs.mount.remote.fencing import UNKNOWN, DirtyFiles, Scope, Sessions
+from dfs.mount.remote.held_delegation import HeldDelegation
 from dfs.mount.remote.ordinary_locks import OrdinaryLocks, file_lock_of, range_of
 from dfs.net import messages as m
 from dfs.net.lock_ranges import Lock, LockKey
@@ -55,33 +51,12 @@ NOT_RELEASED: Final = "a process on this mount has lost its lock, and has not re
 log = get_logger(__name__)
 
 
-@dataclass(slots=True, eq=False)
-class HeldDelegation:
-    """One delegation. `note` has its locks. `mutex` guards `note`, and is held during calls to the masters."""
+class _Check(Enum):
+    """The result of checking a delegation before its use."""
 
-    note: DelegationNote
-    slot: int | None = None  # of `note` in the handover state
-    mutex: threading.Lock = field(default_factory=threading.Lock)
-    confirmed_s: float = field(default_factory=time.monotonic)
-    # `DelegatingHolder.revalidation` sets these two when the mount's caches of the file have been updated.
-    is_revalidated: bool = False  # since the last confirmation
-    was_revalidated: bool = False  # at any time under this delegation
-    # The sessions of the processes that have locked since `is_in_use` was last false. Their changes are fenced.
-    sessions: Sessions = field(default_factory=lambda: Sessions(UNKNOWN))
-    is_revoked: bool = False  # the masters have refused to take it back
-
-    @property
-    def scope(self) -> Scope:
-        return Scope(self.note.delegation.inode, self.sessions)
-
-    @property
-    def key(self) -> LockKey:
-        return LockKey(self.note.delegation.inode, self.note.delegation.is_flock)
-
-    @property
-    def is_in_use(self) -> bool:
-        """Whether it has locks, or data that was written under one may be uncommitted."""
-        return bool(self.note.locks) or self.note.has_dirty_data
+    USABLE = auto()
+    RETURNED = auto()  # it could not be used, and has ended
+    ID_REJECTED = auto()
 
 
 class LockDelegate:
@@ -108,12 +83,12 @@ class LockDelegate:
         self._ordinary = ordinary
         self._usage = usage
         self._discard = discard
-        self._lock = threading.Lock()  # for changes of `delegations` and `is_lost`, and for the end of the thread
+        self._lock = threading.Lock()  # for changes of `delegations` and `is_id_rejected`, and the thread's end
         self._id_mutex = threading.Lock()  # held while a delegation is acquired or the ID is replaced
         self.delegations: dict[LockKey, HeldDelegation] = {}
         self.id = bytes(new_session_id())
-        self._is_new = True  # no call has tried to register the ID yet
-        self.is_lost = False  # the masters have rejected the ID
+        self._is_id_new = True  # no call has tried to register the ID yet
+        self.is_id_rejected = False
         self._thread: threading.Thread | None = None
         self._has_ended = Event()
         for slot, note in handover.delegations():
@@ -122,11 +97,11 @@ class LockDelegate:
     def _inherit(self, slot: int, note: DelegationNote) -> None:
         """Take over a delegation of the previous daemon, in the returning state."""
         self.id = note.delegate
-        self._is_new = False
-        if note.returned is None:
-            note.returned = note.locks
-        session_ids = note.sessions or (UNKNOWN,)
+        self._is_id_new = False
+        session_ids = note.sessions or (UNKNOWN,)  # earlier releases recorded none
         held = HeldDelegation(note, slot, sessions=Sessions(*session_ids))
+        if not held.is_returning:
+            held.begin_return()
         self.delegations[held.key] = held
 
     def start(self) -> None:
@@ -157,28 +132,38 @@ class LockDelegate:
     def usable(self, key: LockKey) -> Iterator[HeldDelegation | None]:
         """Like `locked`, but yield only a delegation under which locks can be granted. Any other is ended first.
 
-        Raise `Fenced` if the delegation is lost and cannot end yet.
+        Raise `Fenced` if the ID is rejected and the file's delegation cannot end yet.
         """
         while True:
             with self.locked(key) as held:
-                is_confirmed = False
-                if held is not None and not self.is_lost:
-                    with suppress(errors.Fenced):  # the rejected call has set `is_lost`, which is handled below
-                        is_confirmed = self._confirm(held)
-                        if not is_confirmed:
-                            self.give_back(held)
-                            continue
-                if held is None or (is_confirmed and not self.is_lost):
+                check = None if held is None else self._confirm_or_return(held)
+                if held is None or check is _Check.USABLE:
                     yield held
                     return
-            # The ID is lost. Recovery takes the mutex of each delegation, so it runs outside the block.
-            has_recovered = self.recover()
-            if not has_recovered and key in self.delegations:
-                raise errors.Fenced(NOT_RELEASED)
+            if check is _Check.ID_REJECTED:  # recovery takes the mutex of each delegation, so it runs outside the block
+                has_recovered = self.recover()
+                if not has_recovered and key in self.delegations:
+                    raise errors.Fenced(NOT_RELEASED)
+
+    def _confirm_or_return(self, held: HeldDelegation) -> _Check:
+        if self.is_id_rejected:
+            return _Check.ID_REJECTED
+        try:
+            if not self._confirm(held):
+                self.give_back(held)
+                return _Check.RETURNED
+        except errors.Fenced:
+            return _Check.ID_REJECTED
+        # A request of another thread may have been rejected meanwhile.
+        return _Check.ID_REJECTED if self.is_id_rejected else _Check.USABLE  # type: ignore[redundant-expr]
 
     def _confirm(self, held: HeldDelegation) -> bool:
-        """Return whether a delegation can be used. Ask the leader unless a lock is already held under it."""
-        if held.note.returned is not None:
+        """Return whether a delegation can be used.
+
+        The first lock on an unlocked file asks the leader, with a linearizable read. Two clients are therefore never
+        granted conflicting locks, whatever their clocks do.
+        """
+        if held.is_returning:
             return False
         if held.note.locks:
             return True
@@ -204,7 +189,7 @@ class LockDelegate:
     def acquire(self, key: LockKey) -> None:
         """Try to acquire the delegation of a file. After an unknown outcome it is in the returning state.
 
-        A delegation only saves time, so this does nothing while the ID is lost or another thread holds `_id_mutex`.
+        A delegation only saves time, so this does nothing while the ID is rejected or another thread has `_id_mutex`.
         """
         if not self.recover():
             return
@@ -217,18 +202,20 @@ class LockDelegate:
             self._id_mutex.release()
 
     def _can_acquire(self, key: LockKey) -> bool:
-        # A pending call may still register the ID, which must happen before the ID is used for anything else.
-        is_call_pending = any(held.note.returned is not None for held in tuple(self.delegations.values()))
-        if self.is_lost or is_call_pending:
+        # If the request that registers the ID had an unknown outcome, no other may use the ID until that delegation has
+        # been returned. It looks like any other returning delegation, so all of them count.
+        is_any_returning = any(held.is_returning for held in tuple(self.delegations.values()))
+        if self.is_id_rejected or is_any_returning:
             return False
         return key not in self.delegations and len(self.delegations) < DELEGATIONS_MAX
 
     def _add_and_request(self, key: LockKey) -> None:
-        """Record a delegation as returning, so that it is returned unless the masters are known to have granted it."""
+        """Record a new delegation in the returning state, and then ask the masters for it."""
         assert self._id_mutex.locked()
         delegation = m.Delegation(key.inode, key.is_flock, number=self._handover.records.next_sequence())
-        note = DelegationNote(self.id, delegation, locks=(), returned=(), has_double_tokens=True)
+        note = DelegationNote(self.id, delegation, has_double_tokens=True)
         held = HeldDelegation(note)
+        held.begin_return()
         with held.mutex:
             with self._lock:
                 self._start_thread()
@@ -238,17 +225,18 @@ class LockDelegate:
             self._request(held)
 
     def _request(self, held: HeldDelegation) -> None:
-        is_new = self._is_new
-        self._is_new = False
+        """Ask the masters for a delegation. After an unknown outcome, this raises and the thread returns it."""
+        is_new = self._is_id_new
+        self._is_id_new = False
         try:
             self._calls.acquire(held.note.delegate, held.note.delegation, is_new=is_new)
         except errors.FileLocked, errors.LimitExceeded, errors.AccessDenied:
             self._usage.note_contention(held.key)
             self._drop(held)
-        except errors.Fenced:  # the ID has expired since its last use; `is_lost` is set, and `salvage` drops `held`
+        except errors.Fenced:  # the ID has expired since its last use; `return_unrevoked` will drop `held`
             pass
         else:
-            held.note.returned = None
+            held.activate()
             self._save(held)
 
     def give_back(self, held: HeldDelegation) -> None:
@@ -256,21 +244,27 @@ class LockDelegate:
         assert held.mutex.locked()
         note = held.note
         key = held.key
-        if note.returned is None:
-            note.returned = note.locks
+        if not held.is_returning:
+            held.begin_return()
             self._save(held)
         if note.has_dirty_data:  # the next holder of the lock expects that data
             self._files.commit_inode(key.inode)
+        assert note.returned is not None, "it is returning"
         locks = tuple(file_lock_of(key, lock) for lock in note.returned)
-        asked_as = self._holder.id
+        holder_id = self._holder.id  # the request may replace it
         self._calls.give_back(note.delegate, note.delegation, locks)
-        # The masters now have the locks from the start of the return. Record the current ones, and send the unlocks.
+        self._make_ordinary(held, holder_id)
+        self._drop(held)
+
+    def _make_ordinary(self, held: HeldDelegation, asked_as: bytes) -> None:
+        """Record the locks of a returned delegation as ordinary ones, and send the unlocks since the return began."""
+        note = held.note
+        key = held.key
         for unlock in note.unlocks:  # an earlier daemon may have recorded these locks as ordinary ones already
             self._ordinary.remove(key, range_of(unlock))
         self._ordinary.add(key, note.locks, held.sessions, asked_as)
         for unlock in note.unlocks:
             self._holder.give_up(unlock)
-        self._drop(held)
 
     def _drop(self, held: HeldDelegation) -> None:
         self._handover.records.drop([] if held.slot is None else [held.slot])
@@ -280,28 +274,28 @@ class LockDelegate:
     # --- recovering from a revocation -----------------------------------------------------------------------
 
     def note_rejection(self, token: bytes) -> None:
-        """Record that the masters have rejected a fencing token.
+        """Record that the masters have rejected a request that carried `token`.
 
-        Only a token that is exactly the delegate's ID shows that the ID is lost. If the token also has the ID of the
-        ordinary locks, the next poll for recalls finds out.
+        The token is the delegate's ID, the ID of the ordinary locks, or both joined, for a mutation that depends on
+        both kinds of lock. In that last case either may be the invalid one, and the next poll for recalls finds out.
         """
         with self._lock:
             if token == self.id:
-                self.is_lost = True
+                self.is_id_rejected = True
 
     def recover(self) -> bool:
-        """After a revocation, start over if no lost lock is held any more. Return whether the ID is valid."""
-        if not self.is_lost:
+        """If the ID is rejected, take steps 2 and 3 as far as possible. Return whether the ID is valid now."""
+        if not self.is_id_rejected:
             return True
-        return self.salvage() and self._start_over()
+        return self.return_unrevoked() and self._start_over()
 
-    def salvage(self) -> bool:
-        """After a revocation, return the delegations that no other client has wanted. Return whether that is done."""
-        if not self.is_lost:
+    def return_unrevoked(self) -> bool:
+        """If the ID is rejected, end the delegations that are not revoked. Return False if a request has failed."""
+        if not self.is_id_rejected:
             return True
         for key in tuple(self.delegations):
             with self.locked(key) as held:
-                if held is None or held.is_revoked or not self.is_lost:
+                if held is None or held.is_revoked or not self.is_id_rejected:
                     continue
                 if not held.is_in_use and not held.note.unlocks:  # there is nothing to save
                     self._drop(held)
@@ -315,44 +309,43 @@ class LockDelegate:
                     return False
         return True
 
-    def await_salvage(self) -> None:
-        """Wait briefly until the locks that are not lost have a valid token.
+    def await_unrevoked(self) -> None:
+        """Wait briefly until `return_unrevoked` has made the surviving locks ordinary, which gives them a valid ID.
 
-        A commit calls this instead of `salvage`, because the lock order forbids it to take a `mutex`. It does not wait
-        for a delegation with dirty data, whose return itself begins with a commit.
+        A commit waits instead of calling that method, because the lock order forbids it to take a `mutex`.
         """
         deadline = Deadline.after(RENEWAL_WAIT_S)
-        while self.is_lost and not deadline.has_passed:
-            notes = (held.note for held in tuple(self.delegations.values()) if not held.is_revoked)
-            if not any(note.locks and not note.has_dirty_data for note in notes):
+        while self.is_id_rejected and not deadline.has_passed:
+            if not any(_is_worth_awaiting(held) for held in tuple(self.delegations.values())):
                 return
             if self._has_ended.wait(PAUSE_MIN_S):
                 return
 
     def _start_over(self) -> bool:
-        """Forget the lost delegations and take a new ID. Return False if a process still holds a lost lock."""
+        """Forget the revoked delegations and take a new ID. Return False if a process still holds a lost lock."""
         with self._id_mutex:
-            if not self.is_lost:
+            if not self.is_id_rejected:
                 return True
-            lost = tuple(self.delegations.values())
-            for held in lost:
-                with held.mutex:  # a grant that began before the loss has then finished
+            revoked = tuple(self.delegations.values())  # `return_unrevoked` has ended all others
+            for held in revoked:
+                with held.mutex:  # a grant that began before the rejection has then finished
                     if held.note.locks:
                         return False
-            if dirty_scopes := [held.scope for held in lost if held.note.has_dirty_data]:
+            if dirty_scopes := [held.scope for held in revoked if held.note.has_dirty_data]:
                 self._discard(dirty_scopes)
-            for held in lost:
-                self._forget_lost(held)
+            for held in revoked:
+                self._forget_revoked(held)
             with self._lock:
                 self.id = bytes(new_session_id())
-                self._is_new = True
-                self.is_lost = False
+                self._is_id_new = True
+                self.is_id_rejected = False
         return True
 
-    def _forget_lost(self, held: HeldDelegation) -> None:
+    def _forget_revoked(self, held: HeldDelegation) -> None:
         with held.mutex:
             if self.delegations.get(held.key) is held:
-                for unlock in held.note.unlocks:  # a return with an unknown outcome may have succeeded
+                # A return with an unknown outcome may have succeeded, so queue its unlocks for the masters.
+                for unlock in held.note.unlocks:
                     self._holder.owe(unlock)
                 self._drop(held)
 
@@ -373,7 +366,7 @@ class LockDelegate:
                     self._thread = None
                     return
             try:
-                if not self.is_lost:
+                if not self.is_id_rejected:
                     is_renewal_due = time.monotonic() - renewed_s >= RENEW_S
                     self._poll(is_renewal_due=is_renewal_due)
                     if is_renewal_due:
@@ -389,11 +382,11 @@ class LockDelegate:
 
     def _poll(self, *, is_renewal_due: bool) -> None:
         """Return the delegations that are due. If any remain, wait up to `WAIT_MS` for recalls and answer them."""
-        with self._id_mutex:  # wait for the call that registers the ID
+        with self._id_mutex:  # a running `acquire` may not have registered the ID yet
             delegate_id = self.id
             known = tuple(self.delegations.values())
         for held in known:
-            if held.note.returned is not None or is_due_for_return(held.confirmed_s):
+            if held.is_returning or is_due_for_return(held.confirmed_s):
                 with self.locked(held.key) as current:
                     if current is held:
                         self.give_back(held)
@@ -412,6 +405,11 @@ class LockDelegate:
                 self.give_back(held)
             else:  # granted by a call whose outcome was unknown
                 self._calls.give_back(delegate_id, recalled, locks=())
+
+
+def _is_worth_awaiting(held: HeldDelegation) -> bool:
+    """Return whether a commit may wait for a delegation's return. With dirty data, the return itself needs a commit."""
+    return not held.is_revoked and bool(held.note.locks) and not held.note.has_dirty_data
 
 
 def _log_lost_locks(locks: tuple[Lock, ...]) -> None:

@@ -2,7 +2,7 @@
 
 The mount's `LockHolder` requests these locks under its *holder ID*. If its lease expires and another client takes one
 of them, that lock is *lost* and the ID becomes invalid. The holder then moves the remaining locks to a new ID, and
-calls `on_replace`.
+calls `on_replace`. This module tracks the loss by file: the locks on one file are all valid or all lost.
 
 The holder forgets the lost locks, but their processes still rely on them. This record therefore keeps each lock,
 with the ID under which it was granted, until its process releases it. A mutation that depends on a lock carries that ID
@@ -73,8 +73,8 @@ class OrdinaryLocks(HolderListener):
         self._files: dict[LockKey, _LockedFile] = {}
         self._holder_id = holder.id
         # The previous daemon's lock owners for which an unlock will still come. Only their locks are taken over: a lost
-        # lock that nobody releases would block writes forever. `on_resume` empties this, once the masters have listed
-        # the locks; until then, `_files` may be incomplete.
+        # lock that nobody releases would block writes forever. While this is not empty, `_files` may be incomplete. The
+        # holder's first renewal fetches the list of locks from the masters and calls `on_resume`, which empties it.
         self._inherited: set[OwnerKey] = {(note.inode, note.is_flock, note.owner) for _, note in handover.lock_owners()}
         self._inherited.update(owner_key(lock) for _, lock in handover.deferred_unlocks())
         holder.listener = self
@@ -112,9 +112,11 @@ class OrdinaryLocks(HolderListener):
             return file is not None and file.holder_id != self._holder_id
 
     def token(self, change: Scope, is_protected: Protects) -> tuple[bytes, bool]:
-        """Return the holder ID of the locks on which a change depends, or b"", and whether one of them is lost.
+        """Return the fencing token for a change, and whether a lock on which it depends is lost.
 
-        The ID of a lost lock takes precedence. If the lease is in doubt, this waits briefly for its renewal.
+        A `Scope` is a file and a set of process sessions. `is_protected` takes the scopes of a lock and a change, and
+        says whether the change depends on the lock. The token is b"" if it depends on none. The ID of a lost lock takes
+        precedence. If the lease may have expired, as after a suspend or a restart, this waits briefly for its renewal.
         """
         if not self._files and not self._inherited:
             return b"", False
@@ -128,13 +130,17 @@ class OrdinaryLocks(HolderListener):
         return min(holder_ids, default=b""), False  # the set has at most the current ID
 
     def add(self, key: LockKey, locks: Iterable[Lock], sessions: Sessions, asked_as: bytes) -> None:
-        """Record new locks. `asked_as` is the ID that the holder had before it requested them."""
+        """Record new locks. `asked_as` is the ID that the holder had before it requested them.
+
+        A lock can be granted, then lost, and `on_replace` can run, all before this call. The ID then differs from
+        `asked_as`, and the holder has forgotten the lock.
+        """
         with self._lock:
             for lock in locks:
                 file = self._get_or_add(key)
                 has_new_id = asked_as != self._holder_id
                 if has_new_id and not self._holder.may_have(key.inode, lock.owner, is_flock=key.is_flock):
-                    file.holder_id = _NO_HOLDER  # it has not moved to the new ID, so it was lost right after the grant
+                    file.holder_id = _NO_HOLDER  # marks the file's locks as lost
                 file.scope.sessions.update(sessions)
                 self._set_locks(key, file, with_lock(file.locks, lock))
 
@@ -178,9 +184,11 @@ class OrdinaryLocks(HolderListener):
     # --- events of the holder; see `HolderListener` ---------------------------------------------------------
 
     def on_use(self, holder: bytes) -> None:
+        """Save an ID before the masters learn it."""
         self._handover.save_lock_holder(holder)
 
     def on_owe(self, owed: Sequence[FileLock]) -> None:
+        """Save the unlocks that have not reached the masters, whenever that list changes."""
         self._handover.save_owed_unlocks(owed)
 
     def on_replace(self, holder: bytes, kept: Sequence[FileLock]) -> None:
