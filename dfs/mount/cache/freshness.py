@@ -14,6 +14,15 @@ which it was *requested*. It reflects all changes that completed before then. Th
 | The daemon restarts | All: a reply to the previous daemon has the time `NEVER`. |
 | A program opens or locks a file | Those about the file. With the mount option `nocto`, an open is not an event. |
 
+A cache of names or attributes chooses its check as follows:
+
+| Decision | Check |
+| --- | --- |
+| May the daemon store a reply that has just arrived? | `is_latest` |
+| May it store the result of its own change? | `is_undisturbed` |
+| May it use a reply that it has stored? | `is_current`; for an entry of a listing, also `is_listed_current` |
+| May the kernel keep a reply until it is invalidated? | `is_tracked` |
+
 While the feed is down, changes go unreported. Names and attributes then expire after `ANSWER_AGE_MAX_S`. Open files
 keep their revisions until the feed is back, so that programs can read and write during an outage of the masters.
 
@@ -40,7 +49,7 @@ class Subject(Protocol):
     inode: int
     changed_s: float  # when the last change by this mount completed
     remote_change_s: float  # when the change feed last reported it, or one of its entries
-    watched_s: float  # the change feed may have omitted its changes before this time
+    watched_s: float  # the feed may have omitted its changes before this time; a copy of its `Interest.since_s`
     committed_revision: Revision  # of the last commit by this mount
 
 
@@ -48,17 +57,19 @@ class Freshness:
     """The events of one mount. The node table's lock serializes the methods that record one; queries need no lock."""
 
     def __init__(self) -> None:
-        self.interest: Interest | None = None  # None if the feed has reported all inodes since its last gap
-        self._tracked_s = math.inf  # since when the feed has had no gap; `inf` while it is down
-        self._gap_s = 0.0  # when the feed last failed or resumed
-        self._resumed_s = 0.0  # when it last resumed
+        # `Nodes.reset_interest` sets it after each gap. Until then it is None, and the feed reports all inodes.
+        self.interest: Interest | None = None
+        # If the feed fails at time 5 and resumes at 8, the next three are (inf, 5, unchanged) and then (8, 8, 8).
+        self._tracked_s = math.inf  # the feed has reported every change since this time
+        self._gap_s = 0.0  # names and attributes from before this time are stale
+        self._resumed_s = 0.0  # the revisions of open files from before this time are stale
         self._changed_s: dict[int, float] = {}  # when each inode last changed, also for those without a node
         self._changed_floor_s = 0.0  # when `_changed_s` was last emptied; it stands for all other inodes
 
     # --- events ---------------------------------------------------------------------------------------------
 
     def track(self, since_s: float) -> None:
-        """Record a gap in the feed, after which it is complete from `since_s` on; `inf` while it is down."""
+        """Record a gap. `since_s` is `inf` if the feed has failed, and the current time if it has resumed."""
         self._gap_s = time.monotonic()
         self._tracked_s = since_s
         self.interest = None
@@ -103,7 +114,10 @@ class Freshness:
         return asked_s >= self.last_change_s(inode)
 
     def is_tracked(self, asked_s: float, *nodes: Subject) -> bool:
-        """Return whether the kernel may cache a reply about these nodes until the feed reports one of them."""
+        """Return whether the kernel may cache a reply about these nodes until the feed reports one of them.
+
+        `changed_s` does not count, because the changes of this mount pass through the kernel.
+        """
         if asked_s < self._tracked_s:
             return False
         for node in nodes:  # noqa: SIM110 - a hot path, and `all` is slower

@@ -5,8 +5,12 @@ feed are numbered; such a number is a *position*.
 
 An inode is registered after a reply about it has arrived, and the feed may have omitted a change in between. The
 registration therefore names a position in the feed that precedes the request, and the leader replays from there.
-For example, the mount has received position 40 when it looks up a file, another client changes the file at 41, and the
-reply arrives. The mount registers the inode with position 40, and so gets change 41.
+For example, the mount receives position 40 at time 1.0 and looks up a file at 1.2. Another client changes the file at
+position 41, and the reply arrives. The mount registers the inode with position 40, and so gets change 41.
+
+The feed now *covers* the replies about that inode that were requested from 1.0 on: it reports every change that they
+lack. That time is the inode's `since_s`. `dfs.mount.cache.freshness` compares it with the time of a request, and keeps
+a reply that is not covered out of the caches.
 
 This module only keeps the books. `dfs.mount.feed` calls `take`, and sends the registrations.
 """
@@ -23,7 +27,10 @@ ALWAYS: Final = -math.inf  # as a `since_s`: the feed has omitted no change of t
 
 
 class Interest:
-    """The watched inodes from one gap in the feed to the next. Thread-safe. Times are those of `time.monotonic`."""
+    """The watched inodes. Thread-safe. Times are those of `time.monotonic`.
+
+    After a *gap*, a period whose changes the feed may have lost, the mount drops this object and creates another.
+    """
 
     def __init__(self, feed: int, last: int, on_pending: Callable[[], None]) -> None:
         """Begin with no inodes, after the mount has received all changes up to the position `last`.
@@ -32,12 +39,10 @@ class Interest:
         """
         self.feed = feed  # the ID of the leader's feed
         self.watch = 0  # the leader's ID for this set; 0 if it has none
-        # By watched inode: the feed covers the replies that were requested at or after this time. That is, it reports
-        # every change that such a reply lacks.
-        self.since_s: dict[int, float] = {}
+        self.since_s: dict[int, float] = {}  # by watched inode
         self._on_pending = on_pending
         self._lock = threading.Lock()
-        # Oldest first: a time, and the position up to which all requests from that time on see the changes.
+        # Oldest first: when the mount received a position, and that position. Later requests see the changes up to it.
         self._positions = deque([(ALWAYS, last)], maxlen=POSITIONS_MAX)
         self._floor_s = ALWAYS  # the lowest `since_s` of an inode that is added now
         self._pending: list[int] = []  # the inodes that are not yet registered
@@ -51,7 +56,8 @@ class Interest:
     def exclude_running_requests(self) -> None:
         """Treat the replies to the requests so far as not covered, for the inodes that are not watched yet.
 
-        This is for a caller that must see all changes now. Their replay for those inodes would come too late.
+        The feed calls this when a program must see all changes that are complete now. A running request may return an
+        older status of a new inode, and the replay would invalidate that only after the program has continued.
         """
         with self._lock:
             self._floor_s = time.monotonic()
@@ -83,21 +89,21 @@ class Interest:
         The result is later than `asked_s` if the request is older than all `_positions`, or was excluded.
         """
         assert self._lock.locked()
-        since_s, position = self._positions[-1]
-        if since_s > asked_s:
-            since_s, position = self._position_before(asked_s)
+        received_s, position = self._positions[-1]
+        if received_s > asked_s:
+            received_s, position = self._position_before(asked_s)
         if not self._pending:
             self._pending_after = position
             self._on_pending()
         elif position < self._pending_after:
             self._pending_after = position
-        return max(since_s, self._floor_s)
+        return max(received_s, self._floor_s)
 
     def _position_before(self, asked_s: float) -> tuple[float, int]:
         """Return the latest item of `_positions` that precedes a request, or else the oldest one."""
-        for since_s, position in reversed(self._positions):
-            if since_s <= asked_s:
-                return since_s, position
+        for received_s, position in reversed(self._positions):
+            if received_s <= asked_s:
+                return received_s, position
         return self._positions[0]
 
     def take(self) -> tuple[list[int], int]:

@@ -56,13 +56,15 @@ class NodeTable:
         self.unlinked: set[Node] = set()  # removed by this mount and still referenced, as by an O_PATH descriptor
         self.on_growth: Callable[[], None] = lambda: None  # called under the lock, when `entry_count` grows
         self.freshness = Freshness()
-        self.barriers = Barriers()
+        self.barriers = Barriers()  # delay path resolution in a directory while its dentries are being invalidated
         self._handover = handover or HandoverState()
         self._lock = threading.Lock()
         self._nodes = {ROOT: self.root}  # by node ID
         self._by_inode: dict[int, Node] = {}  # the nodes outside the snapshots
         self._absent_count = 0  # long-lived negative dentries in all directories
-        self._lost_names = 0  # how often any node has lost a name; while it is unchanged, all aliases stay current
+        # A counter that advances when a node loses a name, except in `drop_name`. While it is unchanged, `_make_alias`
+        # does not search a node's aliases for lost ones. A directory has no aliases, so its names need not be counted.
+        self._lost_names = 0
         self._vacated: OrderedDict[tuple[int, str], bool] = OrderedDict()  # by directory ID and name, oldest first
         # No file that was created before this time skips the trash. A successor does not know which names were vacated,
         # so its first files may replace others.
@@ -189,6 +191,7 @@ class NodeTable:
         if is_in_snapshot and parent is not None:
             node.is_in_snapshot = True
             node.path = parent.entry_path(name)
+            # `basename`, because the `name` of the mount's root is its full path.
             is_snapshot_root = paths.basename(parent.name) == paths.SNAPSHOTS
             node.salt = _salt_of_snapshot(node.path) if is_snapshot_root else parent.salt
         else:
@@ -303,17 +306,22 @@ class NodeTable:
         node.aliases_checked = self._lost_names
 
     def drop_entry(self, directory: Node, name: str, asked_s: float) -> None:
-        """Forget a name that a request at `asked_s` has not found. The kernel drops its dentry."""
+        """Forget a name, whichever node has it, after a lookup at `asked_s` has not found it.
+
+        The kernel drops its dentry. The name stays if the change feed does not prove that the lookup is still current.
+        """
         with self._lock:
             if self.freshness.is_tracked(asked_s, directory) and name in directory.children:
                 self._lost_names += 1
                 del directory.children[name]
 
     def drop_name(self, parent: Node, name: str, node: Node) -> None:
-        """Forget a name that no longer refers to a node, and whose dentry the kernel is about to revalidate."""
+        """Forget a name if it is recorded for this node. The kernel is about to revalidate the dentry."""
         with self._lock:
             if parent.children.get(name) is node:
                 del parent.children[name]
+
+    # --- temporary files ------------------------------------------------------------------------------------
 
     def is_scratch(self, node: Node) -> bool:
         """Return whether a file skips the trash: it is young and has replaced nothing, like a temporary file.
@@ -322,15 +330,16 @@ class NodeTable:
         an editor renames `a` to `a~` and writes a new `a`. A name is vacated by the rename of a file that is not
         scratch, and by the deletion of one that is not young.
 
-        The deletion of a young file vacates nothing, even if that file is not scratch. Otherwise, once one lock file
-        had lived too long, each later one of that name would replace the one before, and go to the trash.
+        The deletion of a young file vacates nothing, even if that file is not scratch. Consider a lock file that is
+        created and deleted repeatedly, and once lives too long. The next one replaces it, and so is not scratch. If
+        deleting that one vacated the name again, all later ones would go to the trash too.
         """
         if not node.is_young or node.has_replaced:
             return False
         return (node.created_s or 0.0) >= self._scratch_since_s
 
     def _vacate(self, parent: Node, name: str) -> None:
-        """Remember that the next file with this name replaces an earlier one."""
+        """Remember that the next file with this name replaces an earlier one. `Nodes` calls this; `_link` reads it."""
         self._vacated[parent.id, name] = True
         if len(self._vacated) > VACATED_MAX:
             self._vacated.popitem(last=False)
@@ -354,9 +363,9 @@ class NodeTable:
             return True
 
     def has_dentry(self, directory: Node, name: str) -> bool:
-        """Return whether the kernel may have a long-lived dentry for a name. The caller must then invalidate it.
+        """Forget the negative dentry for a name, and return whether the kernel may have a dentry of either kind.
 
-        A negative dentry is forgotten here.
+        If so, the caller must invalidate it.
         """
         with self._lock:
             was_absent = self._clear_absent(directory, name)

@@ -5,7 +5,8 @@ the names and the metadata in one step. A change by this mount updates the cache
 by another client, which the change feed reports, discards them.
 
 Each cached reply keeps `asked_s`, the time at which it was requested from the masters. `dfs.mount.cache.freshness`
-decides from that time whether the reply may be stored and used. `dfs.mount.cache` defines the other shared terms.
+decides from that time whether the reply may be stored (`is_latest`) and still be used (`is_current`).
+`dfs.mount.cache` defines the other shared terms.
 """
 
 import time
@@ -80,25 +81,26 @@ class Nodes(NodeTable):
         with self._lock:
             cached, _ = self._statuses.get(node.id, _NO_STATUS)
             node.changed_s = time.monotonic()
-            is_undisturbed = self.freshness.is_undisturbed(asked_s, node)
-            is_latest = is_undisturbed and (cached is None or status.ctime_us >= cached.ctime_us)
-            if is_latest:
+            is_undisturbed = self.freshness.is_undisturbed(asked_s, node)  # by other clients, and by gaps in the feed
+            replaces_cached = is_undisturbed and (cached is None or status.ctime_us >= cached.ctime_us)
+            if replaces_cached:
                 # If the feed has covered the whole call, the status counts as requested now.
                 valid_at_s = node.changed_s if self.freshness.is_tracked(asked_s) else asked_s
                 self._store(node, status, valid_at_s)
             elif not is_undisturbed or (cached is not None and is_set_back(status.ctime_us, cached.ctime_us)):
+                # Another client may have changed it, or the cluster time may have been reset between the two ctimes.
                 self._statuses.pop(node.id, None)  # it is unknown which of the two statuses is the later one
 
-            # A file with one name is in only one listing, which can be updated. Otherwise all listings are stale.
+            # A file with one name is in only one listing, which can be updated.
             parent = node.parent
             listing = None if parent is None else parent.listing
-            if is_latest and status.link_count == 1 and parent is not None and listing is not None:
+            if replaces_cached and status.link_count == 1 and parent is not None and listing is not None:
                 listed = listing.entries.get(node.name)
                 if listed is not None and listed.inode == node.inode:
                     listing.entries[node.name] = status
                     parent.changes += 1
                     return
-            self.freshness.inode_changed(node.inode)
+            self.freshness.inode_changed(node.inode)  # no listing may supply its status any more
 
     def _store(self, node: Node, status: FileStatus, asked_s: float) -> None:
         """Cache a status, and evict the oldest one if the cache is full."""
@@ -107,8 +109,9 @@ class Nodes(NodeTable):
         if node.is_in_trash:
             return
         previous, _ = self._statuses.pop(node.id, _NO_STATUS)
+        # A `GrowingStatus` marks a file that grows by record appends, which the feed omits. The mark lasts a revision.
         if isinstance(previous, GrowingStatus) and previous.version == status.version:
-            status = growing(status)  # the file takes record appends until its revision changes
+            status = growing(status)
         self._statuses[node.id] = status, asked_s
         if len(self._statuses) > CACHED_MAX:
             oldest_id = next(iter(self._statuses))
@@ -172,8 +175,11 @@ class Nodes(NodeTable):
     def entry_moved(self, parent: Node, name: str, new_parent: Node, new_name: str, status: FileStatus) -> Node | None:
         """Update the caches for a rename by this mount. Idempotent.
 
-        `status` is that of the renamed file. Return its node, or None if the kernel had cached no file or a different
-        one under the old name.
+        `status` is that of the renamed file. The result depends on what the kernel had cached under the old name:
+
+        - That file: return its node.
+        - Another file: return None. The kernel moves that one to the new name, so the caller must invalidate it.
+        - Nothing: return the file's node if it has the new name already, as in a repeated call, and otherwise None.
         """
         with self._lock:
             source = self._remove_entry(parent, name, status.ctime_us)
@@ -201,12 +207,13 @@ class Nodes(NodeTable):
         with self._lock:
             first_parent, first_name = first
             second_parent, second_name = second
-            at_second = self._remove_entry(first_parent, first_name, status.ctime_us)
-            at_first = self._remove_entry(second_parent, second_name, status.ctime_us)
-            if at_first is not None and at_first.inode == status.inode:  # the exchange has been recorded before
-                at_first, at_second = at_second, at_first
-            self._add_exchanged(second_parent, second_name, at_second)
-            self._add_exchanged(first_parent, first_name, at_first)
+            moves_to_second = self._remove_entry(first_parent, first_name, status.ctime_us)
+            moves_to_first = self._remove_entry(second_parent, second_name, status.ctime_us)
+            if moves_to_first is not None and moves_to_first.inode == status.inode:
+                # The exchange has been recorded before, so both keep their names.
+                moves_to_first, moves_to_second = moves_to_second, moves_to_first
+            self._add_exchanged(second_parent, second_name, moves_to_second)
+            self._add_exchanged(first_parent, first_name, moves_to_first)
 
     def _add_exchanged(self, parent: Node, name: str, node: Node | None) -> None:
         """Record one of the two entries after an exchange. `node` is None if the kernel has not cached its file."""
@@ -281,7 +288,8 @@ class Nodes(NodeTable):
     def reset_interest(self, interest: Interest) -> list[int]:
         """Set `interest` to the inodes that are cached now, and return them.
 
-        From then on, each newly cached inode is added to it, until the change feed has a gap.
+        The feed calls this when it replaces the leader's watch: after a gap, or to drop inodes that are no longer
+        cached. Until the next gap, each newly cached inode is added to `interest`.
         """
         with self._lock:
             inodes = [node.inode for node in self._nodes.values()]
@@ -292,7 +300,7 @@ class Nodes(NodeTable):
                 inodes.append(_SNAPSHOT_EVENTS)
             if interest is self.freshness.interest:
                 interest.retain(inodes)
-            else:  # the first since a gap; without an interest, the feed has reported all inodes
+            else:  # since the gap, the feed has reported all inodes, and `freshness` rejects earlier replies anyway
                 interest.since_s = dict.fromkeys(inodes, ALWAYS)
                 self.freshness.interest = interest
             return inodes

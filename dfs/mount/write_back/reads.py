@@ -55,8 +55,8 @@ class Reads:
         delegate = self._sender.delegate
         if delegate is not None and type(message) in _HAVE_UNDER:
             message = replace(message, under=delegate.note.id)
-        # `ends` has, by inode, the queue index after its last unsent change. Take it before the request: a change that
-        # is sent meanwhile leaves the queue, but may still be missing from the reply.
+        # `ends` has, by inode, the queue index after its last unsent change. A change that is sent during the request
+        # may be missing from the reply, so take `ends` first. The queue removes changes by replacing that dictionary.
         ends = self._sender.queue.ends
         answer = self._ask(message, reply, deadline, is_patient=is_patient)
         end = max((ends.get(status.inode, 0) for status in _statuses_in(answer)), default=0)
@@ -66,9 +66,10 @@ class Reads:
         return self._ask(message, reply, deadline, is_patient=is_patient)
 
     def _unaffected_quotas(self, message: m.ListQuotas, deadline: Deadline) -> m.ListQuotasReply | None:
-        """Return the quotas of an inode without a flush, or None if a queued change may count towards one.
+        """Ask the masters for the quotas of an inode without sending the queue first.
 
-        A flush for each check of one user's full quota would break up the batches of all others.
+        Return None, and discard any reply, if a queued change may count towards one of them. Each write to a full
+        quota makes this query (dfs.mount.commit.refusals), and a flush for each would break up other users' batches.
         """
         inode, name = split_request_path(message.path)
         delegate = self._sender.delegate
@@ -90,14 +91,16 @@ class Reads:
             case m.AcquireDelegation():
                 inode = message.delegation.inode
             case m.LocateFiles():
-                inode = 0
-            case m.ListQuotas() | m.KeepOpen() if self._sender.failure is None:  # only best effort
+                inode = 0  # as for a full path
+            case m.ListQuotas() | m.KeepOpen() if self._sender.failure is None:
+                # Quotas should count the queued changes, and an open file may exist only in the queue. Neither request
+                # is worth failing for, so the wait is short, and is skipped while sending fails.
                 with suppress(errors.DfsError):
                     self._sender.flush(deadline.no_later_than(ADVISORY_WAIT_S))
                 return
             case _:
                 return
-        if inode:
+        if inode:  # if it has no unsent change, the index 0 waits for nothing
             self._sender.flush(deadline, end=self._sender.queue.ends.get(inode, 0))
         else:  # it may concern any file
             self._sender.flush(deadline)

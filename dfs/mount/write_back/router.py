@@ -9,9 +9,15 @@ mutation there: it computes the reply, updates the view, and puts the change in 
    is not used while it runs, and afterwards forgets the entries that it names.
 3. A read is answered from the view, or waits for the queued changes that it concerns (dfs.mount.write_back.reads).
 
-`close` is deferred too, because a durable one would cost a Raft entry per file. Changes under a lock are not, because
-losing one lock would reject the later changes of all programs. A delegation covers a subtree, so that `rm -r` and
-`chmod -R` need no Raft entry per directory. The package docstring defines the other terms.
+Rule 2 has exceptions, which `_route_change` sends without emptying the queue: the requests that manage locks and
+delegations, and a direct mutation that is replayed after a restart of the daemon.
+
+The commit at close(2) is deferred too, because a durable one would cost a Raft entry per file. Changes under a lock are
+not: if the lock were lost, the masters would reject them, and the later changes of all programs in the queue. A
+delegation covers a subtree, so that `rm -r` and `chmod -R` need no Raft entry per directory.
+
+The masters can *reject* a deferred change. Its file and the *sessions* (see setsid(2)) that made it are then *marked*,
+until a program has been told (dfs.mount.write_back.rejections). The package docstring defines the other terms.
 """
 
 import time
@@ -158,22 +164,24 @@ class Router(Interceptor):
             return self._change(build, reply, deadline)
         if isinstance(message, m.WriteBack | m.AcquireDirectory):  # the sender's own requests
             return self._change(lambda call: build(replace(call, under=message.delegate)), reply, deadline)
-        if isinstance(message, m.LockFile | m.AcquireDelegation):  # these depend only on their own file
+        if isinstance(message, m.LockFile | m.AcquireDelegation):
+            # A file lock, or the delegation of one file's locks. It waits only for the changes of that file.
             self._reads.flush_for(message, deadline)
             return self._change(build, reply, deadline)
-        if type(message) in WITHOUT_DATA:  # the committer of a write calls `defer` itself, before it stores the data
+        if type(message) in WITHOUT_DATA:  # deferrable, and not a write, whose committer has called `defer` itself
             answer = self.defer(message, deadline=deadline)
             if answer is not None:
                 return expect(answer, reply)
         if self._journal.has_recorded(message):
-            # A replay. It was first sent before the queued changes, so it does not wait for them. The view would not
-            # show its result, so the delegate ends.
+            # The replay of a direct mutation. It was first sent before the queued changes, so it need not wait.
+            # The view would not show its result, so stop deferring: `end` sends the queue and returns the delegations
+            # in the background, whereas `give_back` also waits for that.
             self.sender.end()
             return self._change(build, reply, deadline)
         return self._send_direct(message, reply, deadline)
 
     def _check_rejections(self) -> tuple[int, ...]:
-        """Stop a mutation that may depend on an unreported rejection. Return the sessions that make it."""
+        """Return the sessions that make this thread's mutation. Raise if one of them, or its file, is marked."""
         inode, sessions = self._current_change()
         self.sender.rejections.require_unmarked(inode, sessions)
         return sessions
@@ -229,7 +237,7 @@ class Router(Interceptor):
 
     def defer(self, message: m.Mutation, data: bytes = b"", deadline: Deadline | None = None) -> m.Message | None:
         """Queue a mutation, which writes `data`, and return its reply. Return None if it must be sent directly."""
-        if self._journal.pending:  # a replay: the previous daemon has already made this decision
+        if self._journal.pending:  # a replay: defer only what the previous daemon has deferred, with the same reply
             return self._journal.take_deferred(message)
         if not self._may_defer():
             return None
@@ -279,7 +287,7 @@ class Router(Interceptor):
             if status is not None and status.kind is Kind.DIRECTORY and status.inode in view:
                 ctime_before_us = view.existing(path).ctime_us
                 self._observe([(status.inode, ctime_before_us, status.ctime_us)])
-            view.put(path, status, is_new=True)
+            view.put(path, status, is_new=True)  # the view ignores `is_new` for a directory that it knows
         return planned.reply
 
     # --- acquiring delegations ------------------------------------------------------------------------------

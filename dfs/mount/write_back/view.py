@@ -67,6 +67,13 @@ class _Directory:
     """What is known about the names in one directory.
 
     An entry that exists is in `names`, or in the view's filter, or in the part of the listing that is still unread.
+
+    | The listing is | `is_listed` | `unread_after` | `is_complete` |
+    | --- | --- | --- | --- |
+    | Not read | False | "" | False |
+    | Partly read | True | The last name read | False |
+    | Read, but some names are only in the filter | True | None | False |
+    | Wholly in `names` | True | None | True |
     """
 
     __slots__ = ("absent_paths", "inode", "is_complete", "is_listed", "miss_count", "names", "root", "unread_after")
@@ -96,7 +103,7 @@ class View:
     def __init__(self) -> None:
         self.roots: dict[int, str] = {}  # the paths of the delegated directories, by inode
         self.generation = 0  # advances when entries are forgotten; a reply that was requested earlier is stale
-        self.clear()
+        self.clear()  # creates the other fields
 
     def __contains__(self, inode: int) -> bool:
         return inode in self._paths
@@ -106,7 +113,7 @@ class View:
         return len(self._statuses) >= VIEW_ENTRIES_MAX
 
     def clear(self) -> None:
-        """Forget everything except the roots."""
+        """Forget everything except the roots. No change may be unsent."""
         self.generation += 1
         self._statuses: dict[str, FileStatus | None] = {}  # by path; None: there is no such entry
         self._paths = dict(self.roots)  # by inode
@@ -117,6 +124,7 @@ class View:
         """Forget all entries to free memory, or because the subtree at the path `changed` may have changed.
 
         The large directories outside that subtree keep their names in the filter, so they need not be listed again.
+        No change may be unsent.
         """
         old_directories = self._directories
         old_filter = self._filter
@@ -126,7 +134,9 @@ class View:
                 continue
             if changed is not None and paths.is_below(path, changed):
                 continue
-            self._filter = old_filter  # it has the names of this directory's later pages
+            # The old filter has the names of this directory's later pages. Its obsolete names are harmless, because a
+            # match only makes the view ask the masters.
+            self._filter = old_filter
             self._filter.add(old.inode, old.names)
             restored = self._restore(path, old_directories)
             restored.is_listed = True
@@ -190,7 +200,8 @@ class View:
     def require_listed(self, path: str) -> _Directory:
         """Return a directory that is new or was listed.
 
-        Changes may be deferred only there: if this mount stops responding, the leader lets other clients into the rest.
+        Changes may be deferred only there. The leader records which directories this mount lists. If the mount stops
+        responding, it reserves only those, and lets other clients into the other directories of the subtree.
         """
         if (directory := self._directories.get(path)) is None:
             raise Undecided
@@ -296,7 +307,7 @@ class View:
             self._statuses.pop(absent_path, None)
 
     def forget(self, request_paths: Iterable[str]) -> None:
-        """Forget what a mutation with these paths may have changed on the masters."""
+        """Forget what a mutation with these paths may have changed on the masters. No change may be unsent."""
         for inode, name in map(split_request_path, request_paths):
             self.generation += 1
             if not inode:  # a full path can lead anywhere
@@ -325,6 +336,7 @@ class View:
 
     def _forget_status(self, path: str) -> None:
         old = self._statuses.pop(path, None)
+        # A file may have lost this path. A directory keeps it: if its name changes, `_forget_entry` calls `shrink`.
         if old is not None and old.kind is Kind.FILE:
             self._paths.pop(old.inode, None)
 
