@@ -24,11 +24,11 @@ STEPS = 100
 CHANGES = (
     "_write",
     "_write_planned",
-    "_truncate",
-    "_replace",
+    "truncate",
+    "replace_content",
     "append_to",
-    "_set_attributes",
-)  # committer methods that may fail
+    "set_attributes",
+)  # methods of the committer and of its content calls that may fail
 FAILING = 0.3  # their failure rate, in the steps that inject failures
 
 
@@ -67,7 +67,8 @@ class History:
         client = self.server.client
         client.set_attributes = failing(client.set_attributes)
         for name in CHANGES:
-            setattr(self.server.committer, name, failing(getattr(self.server.committer, name)))
+            owner = self.server.committer if name == "append_to" else self.server.committer._calls
+            setattr(owner, name, failing(getattr(owner, name)))
 
     def end(self) -> None:
         self.failing = 0.0

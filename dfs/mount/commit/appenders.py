@@ -7,9 +7,10 @@ without a request to the masters.
 A restore of the masters from a backup can lose acknowledged records, and the writer must learn of that:
 
 - An appender fails if its own records were lost.
-- The mount replaces its appenders, so an open file also remembers the serial number of the tail that has its last
-  record. Before a new appender is used, the file asks the masters whether that tail is lost.
-- A restore can follow that check, so the new appender passes the number to `OpenTail` as a precondition.
+- A new appender knows nothing of earlier ones. So the open file remembers the serial number of the tail that has its
+  last record, and `require_kept` asks the masters whether that tail is lost before a new appender is used.
+- A restore can follow that check. So the new appender sends the number (`LogFile.seen`) when it opens the tail, and
+  the masters refuse if it is lost.
 """
 
 import threading
@@ -36,16 +37,16 @@ log = get_logger(__name__)
 
 
 class LogFile(NamedTuple):
-    """The target of a record. `seen` is the latest revision or tail serial number that its writer has used."""
+    """The target of a record."""
 
     path: str
     inode: int
-    seen: int
+    seen: int  # the writer's base revision or last tail serial number, whichever is later; the two are comparable
 
 
 class StoredRecord(NamedTuple):
     offset: int | None  # None if an earlier attempt has stored it
-    tail_serial: int  # of the tail that has the record; 0 if resuming the appender has sealed it
+    tail_serial: int  # of the tail that has the record; 0 if `offset` is None
 
 
 @dataclass(slots=True)
@@ -68,7 +69,9 @@ class Appenders:
     def is_log_append(self, status: FileStatus, size: int) -> bool:
         """Return whether an append of `size` bytes should go to the file's open tail."""
         is_log = status.extent_count >= EXTENTS_MIN and status.size < status.extent_count * EXTENT_SIZE_MAX
-        is_fenced = bool(self._client.delegations.fence())  # records bypass the masters, which check the token
+        # A write under a lock carries a fencing token, so that the masters reject it if the lock is lost. Records
+        # bypass the masters, and would escape that check.
+        is_fenced = bool(self._client.delegations.fence())
         if not is_log or size > self._record_size_max or is_fenced:
             return False
         return not self._is_refused(status.inode)
@@ -128,7 +131,11 @@ class Appenders:
                 cached.used_s = time.monotonic()
 
     def append_again(self, file: LogFile, data: bytes, identity: bytes, number: int) -> StoredRecord:
-        """Repeat the append of a record with this identity and sequence number, through a new appender."""
+        """Repeat the append of a record with this identity and sequence number, unless it is stored.
+
+        A new appender with that identity *resumes* the earlier one. It seals the tail, which then rejects any request
+        that is still in flight, and learns the number of the last stored record.
+        """
         with self._client.appender_to(file.path, file.inode, file.seen, identity) as appender:
             if appender.last_sequence >= number:
                 return StoredRecord(offset=None, tail_serial=0)

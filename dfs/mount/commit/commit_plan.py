@@ -1,14 +1,16 @@
 """Divides the changes of a commit into calls, and decides what to do with the gaps between written ranges. Pure.
 
-The changes are a sequence of *parts*: written data, zeros, or unchanged bytes of the file (`is_base`). One call changes
-one contiguous range of a file. To carry several written ranges, it must also describe each *gap* between them, in one
-of three ways:
+The changes are a sequence of *parts*: written data, zeros where the file has grown without a write, and *gaps* of
+unchanged bytes (`is_base`). One call changes one contiguous range of a file, so it must describe every part in it:
 
-- *Kept*: an extent that leaves the file's bytes as they are. One call can have `KEPT_EXTENTS_MAX` of them.
-- *Filled*: its bytes, read from the file or zeros beyond its end, are stored again. This saves extents and calls.
-- A *hole*, beyond the end of the file.
+- A gap is *kept*: an extent leaves the file's bytes as they are. One call can have `KEPT_EXTENTS_MAX` of them.
+- Or it is *filled*: its bytes are read from the file and stored again. This saves extents and calls.
+- Zeros are stored like data if they are as short as a filled gap. Longer ones become a *hole*.
 
-A call with a filled gap or a hole would overwrite the data of another client, so it is valid for only one revision.
+A call with a filled gap or zeros would overwrite the data of another client, so it is valid for only one revision.
+
+`plan_writes` has two stages. `_pieces` makes one *piece* of each dense group of parts, by filling its gaps, and one of
+each other part. `_joined` joins pieces into calls, with kept gaps. A group, a piece and a call are each a `Write`.
 """
 
 from collections.abc import Iterable, Iterator
@@ -29,9 +31,9 @@ HOLES_MAX: Final = COMMIT_CHUNKS_MAX // 4  # in one call, which leaves enough ex
 
 
 class Rules(NamedTuple):
-    """How one commit treats gaps."""
+    """How one commit treats gaps and zeros."""
 
-    gap_size_max: int  # the largest gap that is filled
+    gap_size_max: int  # the largest gap that is filled, and the most zeros that are stored
 
     def is_hole(self, part: Part) -> bool:
         """Return whether a part consists of too many zeros to store them."""
@@ -47,9 +49,9 @@ class Write(NamedTuple):
 
 def rules_for(changes: DirtyRanges) -> Rules:
     """Choose the rules of a commit."""
-    if changes.written == changes.size:  # no gaps
+    if changes.written == changes.size:  # no gaps or zeros
         return Rules(GAP_SIZE_MAX)
-    filled_size = 0
+    filled_size = 0  # of the gaps and zeros that would be stored
     for part in changes.parts(0, changes.size):
         if part.data is None and part.length <= GAP_SIZE_MAX:
             filled_size += part.length
@@ -69,18 +71,24 @@ def uncommitted(changes: DirtyRanges, committed: Iterable[Range]) -> Iterator[Pa
 
 
 def plan_writes(parts: Iterable[Part], rules: Rules) -> Iterator[Write]:
-    """Divide ordered parts into as few calls as possible, for a file that no other client changes."""
+    """Divide ordered parts into as few calls as possible, for a file that no other client changes.
+
+    `parts` must be only data and zeros, as from `uncommitted`. The gaps are derived from their offsets.
+    """
     return _joined(_pieces(parts, rules), rules)
 
 
 def plan_safe_writes(parts: Iterable[Part], rules: Rules) -> Iterator[Write]:
-    """Divide the data among ordered parts into calls that are valid for any revision of the file."""
+    """Divide the data among ordered parts into calls that are valid for any revision of the file.
+
+    Zeros become kept gaps or are left out. If the parts end with zeros, the caller must extend the file itself.
+    """
     pieces = (Write([part], filled=[]) for part in parts if part.data is not None)
     return _joined(pieces, rules)
 
 
 def plan_replacement(changes: DirtyRanges, rules: Rules) -> list[Part]:
-    """Return the parts at the start of a completely rewritten file that fit in one call."""
+    """Return the parts at the start of a completely rewritten file that fit in one call. It has no gaps."""
     parts = list(changes.parts(0, changes.size))
     if len(parts) <= 1:
         return parts
@@ -93,14 +101,15 @@ def plan_delayed_truncation(changes: DirtyRanges) -> tuple[list[Part], bool]:
 
     The masters put the appends of other clients behind these parts, so the parts must reach the file's full size. If
     the changes have too many holes for one call, it has one long hole and the last data. Later calls fill that hole.
+    For example, `A.B.C.` is sent as `....C.`, where a dot is a hole.
     """
     parts = list(changes.parts(0, changes.size))
-    hole_count = sum(part.is_zero for part in parts)
+    hole_count = sum(part.is_zero for part in parts)  # this call sends even short zeros as holes
     if hole_count <= HOLES_MAX:
         return parts, True
-    last_parts = parts[-2:] if parts[-1].is_zero else parts[-1:]
-    room = Part(offset=0, length=last_parts[0].offset, is_zero=True)
-    return [room, *last_parts], False
+    last_parts = parts[-2:] if parts[-1].is_zero else parts[-1:]  # zeros are never adjacent, so data comes first
+    hole = Part(offset=0, length=last_parts[0].offset, is_zero=True)
+    return [hole, *last_parts], False
 
 
 def changed_spans(changes: DirtyRanges) -> Iterator[range]:

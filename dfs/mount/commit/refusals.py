@@ -6,9 +6,10 @@ The mount keeps the data of a failed commit in memory and retries it forever, so
    may grow by `UNCHECKED_SIZE` without one, unless its quota is known to be full.
 2. After such a write, a nearly full quota takes no new files until it has more room (`check_new_file`). They would all
    stay empty.
-3. A *rewrite* replaces stored bytes. If rule 1 refuses one of its writes, it is cancelled and the file stays as it was.
-   In a versioned directory, only the commit shows whether it fits, so the number of files that wait for room is limited
-   too (`check_rewrite`).
+3. A *rewrite* replaces stored bytes. It needs room if the directory keeps versions, and only its commit shows that. So
+   in any directory, a rewrite is refused if too many files already wait for its quota (`check_rewrite`).
+
+If rule 1 refuses a write after `O_TRUNC`, the caller (`dfs.mount.data.writing`) undoes that truncation too.
 
 Once failed commits hold half of the memory, it is *scarce* and these limits shrink, so that many full quotas cannot use
 up the rest.
@@ -38,7 +39,7 @@ GRANT_SHARES: Final = 8  # a check grants one share of the room, because other f
 WAITING_FILES_MAX: Final = 16  # rewrites are refused if this many files wait for a quota, or 1 if memory is scarce
 REFUSING_S: Final = 1.0  # rule 2 ends after this time without a refusal, so that a smaller file can be tried
 CHECK_TIMEOUT_S: Final = 1.0  # a write must not wait for an outage
-_NO_QUOTA: Final = ""  # in place of the directory of a quota
+_NO_QUOTA: Final = ""  # in place of the directory of a quota, for an error that names none
 
 
 class _Refusal(NamedTuple):
@@ -80,13 +81,16 @@ class Refusals:
         self._client = client
         self._memory = memory
         self._retry = retry
-        # The quotas that were full when last seen, by directory. The value is None until an early refusal.
+        # The quotas that count as *full*, by directory: growing and new files below them are checked. A quota enters
+        # with None when the masters refuse a request, or with a `_Refusal` when this class does. `_fetch_quotas` keeps
+        # it only while a commit waits for it or it refuses new files, however little room it has.
         self._full: dict[str, _Refusal | None] = {}
         # The files whose commit lacked room, with the directory of the quota, or `_NO_QUOTA` for a full cluster.
+        # A file whose commit has failed for another reason has no entry.
         self._waiting: dict[Node, str] = {}
 
     def record_error(self, error: BaseException) -> str:
-        """Take note of the quota that has refused a request, and return its directory, or "" for another error."""
+        """Take note of the quota that has refused a request. Return its directory, or `_NO_QUOTA` if none has."""
         if not isinstance(error, QuotaExceeded):
             return _NO_QUOTA
         directory = error.details.get("directory", _NO_QUOTA)
@@ -141,7 +145,10 @@ class Refusals:
                 raise _exceeded(quota.path)
 
     def check_rewrite(self, node: Node) -> None:
-        """Raise `QuotaExceeded` if too many other files wait for a quota of this one, and still do not fit."""
+        """Raise `QuotaExceeded` if too many other files wait for a quota of this one, and still do not fit.
+
+        To find that out, it retries their commits in the calling thread.
+        """
         if not self._waiting or node in self._waiting:  # a file that waits already does not add to their number
             return
         path = node.cached_path()
@@ -181,7 +188,10 @@ class Refusals:
         return [directory for directory in tuple(self._full) if paths.is_below(path, directory)]
 
     def _fetch_quotas(self, node: Node) -> tuple[QuotaStatus, ...]:
-        """Return the quotas of a node, or none if the masters do not reply. Forget those that are no longer full."""
+        """Return the quotas of a node, or none if the masters do not reply. Forget those that are no longer full.
+
+        Without a reply, all quotas of the node are forgotten, so its next writes do not wait for a check each.
+        """
         request = m.ListQuotas(node.path, is_effective=True)
         deadline = Deadline.after(CHECK_TIMEOUT_S)
         try:

@@ -299,7 +299,7 @@ def test_a_retry_continues_from_its_partial_commit(failed, other, monkeypatch, o
         failed.server.write(handle, b"x", number * 100_000)
     write_other("before")
     with monkeypatch.context() as patch:
-        patch.setattr(failed.server.committer, "_write_ranges", refuse)
+        patch.setattr(failed.server.committer._calls, "write_ranges", refuse)
         with pytest.raises(errors.QuotaExceeded):
             failed.server.ask(k.Fsync(handle))
     write_other("after")
@@ -318,7 +318,7 @@ def test_a_partial_commit_can_be_truncated_after_a_crash_at_any_step(cluster, ot
         handle = int.from_bytes(server.ask(k.Open(os.O_RDWR | os.O_TRUNC), node := server.node(path[1:]))[:8], "little")
         for number in range(4):
             server.write(handle, b"x", number * 100_000)
-        monkeypatch.setattr(server.committer, "_write_ranges", refuse)
+        monkeypatch.setattr(server.committer._calls, "write_ranges", refuse)
         with suppress(errors.QuotaExceeded):
             has_died = server.dies(monkeypatch, step, k.Fsync(handle))
         server = server.successor()

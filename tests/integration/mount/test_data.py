@@ -143,7 +143,7 @@ def test_a_late_commit_yields_to_the_next_holder_of_a_lock_file(cluster, there, 
         return change(build, *arguments)
 
     with monkeypatch.context() as patch:
-        patch.setattr("dfs.mount.commit.calls.committer.rules_for", lambda _changes: Rules(0))
+        patch.setattr("dfs.mount.commit.calls.attempt.rules_for", lambda _changes: Rules(0))
         patch.setattr("dfs.mount.commit.commit_plan.KEPT_EXTENTS_MAX", 0)
         patch.setattr(daemon.client.tap, "change", refuse_later_writes)
         daemon.ask(k.Release(handle))

@@ -151,7 +151,7 @@ def test_a_denied_truncation_fails_although_the_file_is_replaced(failed, other, 
         raise errors.AccessDenied("denied")
 
     fail_the_rest(failed)
-    monkeypatch.setattr(failed.server.committer, "_truncate", deny)
+    monkeypatch.setattr(failed.server.committer._calls, "truncate", deny)
     with pytest.raises(errors.AccessDenied):
         failed.server.ask(setattr_(k.SET_SIZE, size=2), failed.node)
 
@@ -167,7 +167,7 @@ def test_a_stored_truncation_succeeds_although_the_data_fails(failed, other, mon
     fail_the_rest(failed)
     failed.server.write(handle := failed.open(os.O_RDWR), b"F")
     with monkeypatch.context() as patch:
-        patch.setattr(failed.server.committer, "_write_ranges", refuse)
+        patch.setattr(failed.server.committer._calls, "write_ranges", refuse)
         failed.server.ask(setattr_(k.SET_SIZE, size=2), failed.node)
         assert other.read_file(failed.path)[1] == b"fi"
         with pytest.raises(errors.QuotaExceeded):
@@ -268,7 +268,7 @@ def test_a_rewrite_that_hides_a_version_is_shortened_only_with_it(failed, other,
     finally:
         other.quotas.clear("/")
     if obstacle != "quota":
-        monkeypatch.setattr(server.committer, "_truncate", refuse)
+        monkeypatch.setattr(server.committer._calls, "truncate", refuse)
         with pytest.raises(errors.QuotaExceeded):
             server.ask(resize(handle, 50), failed.node)
     server.ask(k.Flush(handle))

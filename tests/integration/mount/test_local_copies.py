@@ -76,7 +76,7 @@ def test_the_data_is_copied_and_hides_no_later_version(
 def test_data_that_the_cluster_cannot_take_hides_no_later_version(failed, monkeypatch, isolated_home, kind):
     server, data = failed.server, os.urandom(100_000)
     server.ask(k.Fsync(failed.open()))
-    monkeypatch.setattr(server.committer, "_replace", Mock(side_effect=kind("no room")))
+    monkeypatch.setattr(server.committer._calls, "replace_content", Mock(side_effect=kind("no room")))
     server.write(handle := failed.open(os.O_WRONLY | os.O_TRUNC), data, 0)
     with pytest.raises(kind):
         server.ask(k.Flush(handle))
@@ -220,7 +220,7 @@ def test_a_copy_does_not_replace_that_of_another_mount(failed, other):
 @pytest.mark.usefixtures("no_room")
 def test_a_waiting_copy_counts_towards_the_memory_limit_and_is_not_uploaded(failed, monkeypatch):
     server = failed.server
-    monkeypatch.setattr(server.committer, "_store", upload := Mock(wraps=server.committer._store))
+    monkeypatch.setattr(server.committer._calls, "_store", upload := Mock(wraps=server.committer._calls._store))
     failed.lose_version()
     assert not upload.called
     monkeypatch.setattr("dfs.mount.buffers.memory.OVERDRAFT_SIZE", 0)
@@ -253,7 +253,7 @@ def test_a_copy_skips_a_deleted_directory_that_still_has_an_inode(failed, other,
 
 
 def test_a_failed_attempt_removes_its_partial_copy(failed, monkeypatch):
-    monkeypatch.setattr(failed.server.committer, "_write_ranges", refuse)
+    monkeypatch.setattr(failed.server.committer._calls, "write_ranges", refuse)
     failed.lose_version()
     assert not stored_copies(failed)
 
@@ -264,7 +264,7 @@ def test_a_write_is_superseded_although_its_upload_is_refused(failed, other, mon
     server = failed.server
     if flags:
         assert not failed.warning()
-    monkeypatch.setattr(server.committer, "_store", refuse)
+    monkeypatch.setattr(server.committer._calls, "_store", refuse)
     server.write(handle := failed.open(os.O_WRONLY | flags), b"second")
     with pytest.raises(errors.QuotaExceeded):
         server.ask(k.Flush(handle))

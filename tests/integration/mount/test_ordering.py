@@ -263,7 +263,7 @@ def test_a_failed_truncation_does_not_erase_later_writes(
     handle = here.open(node)
     request = setattr_(k.SET_SIZE | k.SET_HANDLE, handle=handle, size=3)
     with monkeypatch.context() as patch:
-        patch.setattr(here.committer, "_truncate", fail)
+        patch.setattr(here.committer._calls, "truncate", fail)
         with pytest.raises(errors.NoQuorum):
             here.ask(request, node)
     other.append(b"line\n", f"/{name}")

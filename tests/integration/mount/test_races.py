@@ -471,7 +471,7 @@ def test_a_retried_commit_keeps_the_data_of_a_client_that_set_the_same_size(
         def full(*_arguments: Any) -> None:
             raise errors.DiskFull("no server has room")
 
-        patched.setattr(here.committer, "_store", full)
+        patched.setattr(here.committer._calls, "_store", full)
         with pytest.raises(errors.DiskFull):
             here.ask(k.Flush(handles[0][1]))
     there.close(handles[1][1])

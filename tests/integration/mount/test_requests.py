@@ -547,7 +547,7 @@ def test_an_undelivered_readdirplus_reply_leaks_no_nodes(here: Machine) -> None:
 
 def test_a_partly_failed_commit_is_completed_by_the_next(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     handle = here.open(here.put("half", b"0123456789"))
-    write, calls = here.committer._write_planned, []
+    write, calls = here.committer._calls._write_planned, []
 
     def once(*arguments: Any) -> Any:
         calls.append(arguments)
@@ -555,7 +555,7 @@ def test_a_partly_failed_commit_is_completed_by_the_next(here: Machine, monkeypa
             raise errors.NotEnoughServers("not now")
         return write(*arguments)
 
-    monkeypatch.setattr(here.committer, "_write_planned", once)
+    monkeypatch.setattr(here.committer._calls, "_write_planned", once)
     monkeypatch.setattr("dfs.mount.commit.commit_plan.KEPT_EXTENTS_MAX", 0)  # one call per range
     here.ask(k.SetAttributes(k.SET_SIZE | k.SET_HANDLE, handle, 8, 0, 0, 0, 0, 0))
     here.write(handle, b"a", 1)
@@ -570,7 +570,7 @@ def test_a_partly_failed_commit_is_completed_by_the_next(here: Machine, monkeypa
 
 def test_nearby_writes_are_committed_by_one_call(here: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     content, handle = bytearray(200_000), here.open(here.put("scattered", bytes(200_000)))
-    write, joined, calls = here.committer._write, here.committer._fill, []
+    write, joined, calls = here.committer._calls._write, here.committer._calls._fill, []
 
     def counted(*arguments: Any, **named: Any) -> Any:
         calls.append(arguments)
@@ -581,7 +581,7 @@ def test_nearby_writes_are_committed_by_one_call(here: Machine, monkeypatch: pyt
         here.client.write_at("/scattered", 5, b"others")
         return region
 
-    monkeypatch.setattr(here.committer, "_write", counted)
+    monkeypatch.setattr(here.committer._calls, "_write", counted)
     for letter in b"xy":
         for offset in range(0, 200_000, 20_000):
             here.write(handle, bytes([letter]), offset)
@@ -590,7 +590,7 @@ def test_nearby_writes_are_committed_by_one_call(here: Machine, monkeypatch: pyt
         assert here.client.read_file("/scattered")[1] == content
         assert letter != b"x"[0] or len(calls) == 1
         content[5:11] = b"others"
-        monkeypatch.setattr(here.committer, "_fill", while_others_write)
+        monkeypatch.setattr(here.committer._calls, "_fill", while_others_write)
     here.close(handle)
 
 

@@ -31,17 +31,17 @@ CHANGES = {  # of "first", while "rest" waits: the call, the final content, and 
 @pytest.mark.parametrize("has_followed", [False, True])
 def test_the_rest_is_merged_unless_it_conflicts(failed, other, monkeypatch, change, when, has_followed):
     def store_late(*arguments):
-        monkeypatch.setattr(failed.server.committer, "_store", store)
+        monkeypatch.setattr(failed.server.committer._calls, "_store", store)
         call(other, failed.path)
         return store(*arguments)
 
-    (call, expected, is_superseded), store = CHANGES[change], failed.server.committer._store
+    (call, expected, is_superseded), store = CHANGES[change], failed.server.committer._calls._store
     fail_the_rest(failed)
     if has_followed:
         other.write_at(failed.path, 0, b"f")
         open_without_room(failed)
     if when == "during the retry":
-        monkeypatch.setattr(failed.server.committer, "_store", store_late)
+        monkeypatch.setattr(failed.server.committer._calls, "_store", store_late)
     else:
         call(other, failed.path)
     if when == "read":

@@ -108,7 +108,7 @@ def resize(handle, size):
 
 
 def refuse_large_writes(server, patch, error, size_max=100):
-    store = server.committer._store
+    store = server.committer._calls._store
 
     def store_little(target, parts, base):
         parts = list(parts)
@@ -116,7 +116,7 @@ def refuse_large_writes(server, patch, error, size_max=100):
             raise error("refused")
         return store(target, parts, base)
 
-    patch.setattr(server.committer, "_store", store_little)
+    patch.setattr(server.committer._calls, "_store", store_little)
 
 
 def truncate(failed, how, handle, size):

@@ -2,9 +2,11 @@
 
 Data is stored in chunks first, and the call then makes those chunks a part of the file. Each call names the revision
 that it expects. If another client has changed the file, the call fails with `Conflict`, and is repeated on the current
-revision until it has used up its `tries`. `committer.py` decides which calls a commit needs, and in which order.
+revision until it has used up its `tries`. `attempt.py` decides which calls a commit needs, and in which order.
 
-`commit_plan.py` defines the *filled* and *kept* gaps between the written ranges of a call.
+One call can carry several written ranges, with gaps of unchanged bytes between them (`commit_plan.py`). A *kept* gap is
+an extent that tells the masters to leave those bytes as they are. A *filled* gap is read from the file and stored again
+with the data, so that many small writes do not split the file into many extents.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -17,7 +19,7 @@ from dfs.client.write.upload import NO_CALL
 from dfs.mount.buffers.dirty_ranges import DirtyRanges, Part, Range
 from dfs.mount.commit.calls.revision_checks import RevisionChecks
 from dfs.mount.commit.calls.shared_chunks import store_parts
-from dfs.mount.commit.calls.target import Target
+from dfs.mount.commit.calls.target import Target, mtime_for_change
 from dfs.mount.commit.changes import Committed
 from dfs.mount.commit.commit_plan import CONFLICTS_MAX, Write, plan_safe_writes, plan_writes, uncommitted
 from dfs.mount.remote.client import MountClient
@@ -26,19 +28,20 @@ from dfs.net.parts import FileStatus, NewAttributes, NewChunk, NewExtent
 
 
 class ContentCalls:
-    """The base class of `Committer`. Thread-safe.
+    """Makes the calls of a commit. Thread-safe.
 
     A method that takes `done`, the result of the commit's earlier calls, returns the result after its own calls.
     `done.is_alone` stays true for as long as no other client can have changed the file during the commit.
     """
 
-    def __init__(self, client: MountClient) -> None:
+    def __init__(self, client: MountClient, checks: RevisionChecks) -> None:
         self._core = client.core
-        self._checks = RevisionChecks(client)
+        self._checks = checks
+        self.set_attributes = client.set_attributes  # the last call of a commit; it expects no revision
 
     # --- replacing and truncating ---------------------------------------------------------------------------
 
-    def _replace(
+    def replace_content(
         self,
         target: Target,
         base: FileStatus,
@@ -65,9 +68,9 @@ class ContentCalls:
             )
             return self._core.upload.commit(message, chunks, m.StatReply).status
 
-        return self._retry_conflicts(target, base, send, tries)
+        return self.retry_conflicts(target, base, send, tries)
 
-    def _truncate(self, target: Target, base: FileStatus, size: int, tries: int = CONFLICTS_MAX) -> FileStatus:
+    def truncate(self, target: Target, base: FileStatus, size: int, tries: int = CONFLICTS_MAX) -> FileStatus:
         """Shorten a file to `size` bytes, or extend it with a hole."""
 
         def send(expected: FileStatus, accepts_later: bool) -> FileStatus:
@@ -76,16 +79,16 @@ class ContentCalls:
                 path=target.path,
                 size=size,
                 version=expected.version,
-                mtime_ns=target.mtime_after(expected),
+                mtime_ns=mtime_for_change(expected, target.mtime_ns),
                 accepts_later=accepts_later,
             )
             return self._core.change(lambda call: replace(message, call=call), m.StatReply).status
 
-        return self._retry_conflicts(target, base, send, tries).status
+        return self.retry_conflicts(target, base, send, tries).status
 
     # --- writing ranges -------------------------------------------------------------------------------------
 
-    def _write_ranges(
+    def write_ranges(
         self, target: Target, done: Committed, ranges: DirtyRanges, committed: Sequence[Range]
     ) -> Committed:
         """Write the parts of `ranges` that lie outside the `committed` ranges."""
@@ -103,8 +106,10 @@ class ContentCalls:
         are_zeros_safe = first_zeros is None or done.status.size <= first_zeros.offset
         are_gaps_safe = done.is_alone or not write.filled
         if are_zeros_safe and are_gaps_safe:
-            unwritten = list(write.filled)  # the masters leave these ranges out of their record of who wrote what
-            if first_zeros is not None:  # stored zeros at the old end of the file would count as an append
+            # The masters leave these ranges out of their record of edits. Otherwise, another client's delayed
+            # truncation would keep them as written data, and its failed changes could conflict with them.
+            unwritten = list(write.filled)
+            if first_zeros is not None:  # any later zeros that are stored do count as written
                 unwritten.append((first_zeros.offset, first_zeros.length))
             try:
                 parts = self._fill(target.path, done.status, write)
@@ -143,17 +148,17 @@ class ContentCalls:
         return done
 
     def _extend(self, target: Target, done: Committed, size: int) -> Committed:
-        """Extend a file to at least `size` bytes."""
+        """Extend a file to at least `size` bytes. A conflict ends the attempts to do so with a truncation."""
         for _ in range(CONFLICTS_MAX):
             if done.status.size >= size:
                 return done
             try:
-                return Committed(self._truncate(target, done.status, size, tries=1), is_alone=False)
+                return Committed(self.truncate(target, done.status, size, tries=1), is_alone=False)
             except errors.Conflict:
                 done = Committed(self._checks.refresh(target, done.status), is_alone=False)
                 if done.status.size < size:
                     # A write that keeps the last byte extends the file too, and it is valid for any revision.
-                    kept_byte = Part(offset=size - 1, length=1)
+                    kept_byte = Part(offset=size - 1, length=1)  # a part without data or zeros is a kept gap
                     return self._write(target, done, [kept_byte])
         raise errors.Conflict(f"{done.status.path!r} changes too often to be extended")
 
@@ -165,7 +170,10 @@ class ContentCalls:
         filled: Sequence[Range] = (),
         tries: int = CONFLICTS_MAX,
     ) -> Committed:
-        """Store contiguous parts and commit them with one call. See `WriteRange.filled`."""
+        """Store contiguous parts and commit them with one call.
+
+        `filled` has the ranges that are stored although the program has not written them: gaps, and possibly zeros.
+        """
         chunks, extents = self._store(target, parts, done.status)
 
         def send(expected: FileStatus, accepts_later: bool) -> FileStatus:
@@ -176,13 +184,13 @@ class ContentCalls:
                 chunks=chunks,
                 extents=extents,
                 version=expected.version,
-                mtime_ns=target.mtime_after(expected),
+                mtime_ns=mtime_for_change(expected, target.mtime_ns),
                 filled=tuple(filled),
                 accepts_later=accepts_later,
             )
             return self._core.upload.commit(message, chunks, m.StatReply).status
 
-        written = self._retry_conflicts(target, done.status, send, tries)
+        written = self.retry_conflicts(target, done.status, send, tries)
         return Committed(written.status, is_alone=written.is_alone and done.is_alone)
 
     # --- steps that the calls share -------------------------------------------------------------------------
@@ -199,7 +207,7 @@ class ContentCalls:
 
         return store_parts(parts, target.rules, target.chunk_size, store_chunk)
 
-    def _retry_conflicts(
+    def retry_conflicts(
         self,
         target: Target,
         base: FileStatus,
@@ -209,7 +217,8 @@ class ContentCalls:
         """Call `send` with the revision `base`, and again with the current revision after each conflict.
 
         The second argument of `send` lets the masters accept any later revision too. Retries use it, so that a faster
-        client cannot make them all fail. They do not if `target.yields`: each later revision must be judged then.
+        client cannot make them all fail. If the changes yield, it stays false: `RevisionChecks.refresh` must see each
+        later revision, to decide whether that supersedes them.
         """
         for attempt in range(tries):
             is_retry = attempt > 0

@@ -3,9 +3,13 @@
 An attempt can end without a reply to one of its calls, or the daemon can crash during it. The call journal
 (`dfs.mount.handover.calls`) then keeps the calls of that attempt. Each of them is *pending* until it is replayed.
 
-To replay a call, this module simply makes it again. The journal intercepts it on its way to the masters, matches it
-with the pending call, and returns the recorded reply, which may be an error. If it has no reply, it sends the recorded
-call, with the original call ID. Each call therefore takes effect at most once.
+To replay a call, this module simply makes it again. The journal intercepts it on its way to the masters, and takes the
+first pending call that *matches*: one of the same type and, for a write, the same offset and length. It returns the
+recorded reply, which may be an error. If it has no reply, it sends the recorded call, with the original call ID. Each
+call therefore takes effect at most once.
+
+There is one exception. If a write to `/a` has failed, and the file is `/b` by now, the error may not apply any more.
+The journal skips that call and takes the next match. If there is none, the write to `/b` is sent as a new call.
 
 An attempt goes on with other calls after some errors, such as a conflict. The replay skips those errors too, so that
 it reaches the calls that followed.
@@ -44,15 +48,21 @@ class Replay:
         return nullcontext() if self._journal is None else self._journal.unrecorded()
 
     def finish_replacement(self, path: str, attributes: NewAttributes) -> FileStatus | None:
-        """Replay the calls that replace the content, until one succeeds. Return its result, or None if none does."""
+        """Replay the calls that replace the content, until one succeeds. Return its result, or None if none does.
+
+        A call that must be sent again carries `attributes` instead of the recorded ones, which may include a chmod that
+        has since returned an error. They play no part in matching.
+        """
         for sent in self._unreplayed(m.CommitFile):
-            # Unlike a write, a replacement also has a fallback after the last two errors (`truncation.by_edits`).
+            # Unlike a write, it has a fallback after `Unsupported` and `AccessDenied` too (`truncation.by_edits`).
             with suppress(errors.Conflict, errors.LimitExceeded, errors.Unsupported, errors.AccessDenied):
                 return self._resend(replace(sent, attributes=attributes), path)
         return None
 
     def finish_writes(self, path: str, done: Committed) -> tuple[Committed, list[Range]]:
-        """Replay the writes. Return `done`, the commit's result so far, updated, and the ranges that were written.
+        """Replay the writes. Return the commit's result after them, and the ranges that they have written.
+
+        `done` is the result before them. Its `is_alone` stays true only if no other client can have changed the file.
 
         Each call holds all changes within its range. A replay therefore does not depend on how the earlier attempt,
         possibly by another release, divided the commit into calls.
@@ -73,8 +83,8 @@ class Replay:
     def _unreplayed[T: m.Message](self, kind: type[T]) -> Iterator[T]:
         """Yield the pending calls of one type, while the caller replays them.
 
-        One replay can consume several pending calls. If the recorded reply is an error for another path, as from before
-        a rename, the journal goes on to the next call that matches. Each call is therefore checked when its turn comes.
+        One replay consumes several pending calls if the journal skips some after a rename. Each call is therefore
+        checked when its turn comes.
         """
         for sent in self.pending():
             if isinstance(sent, kind) and any(sent is call for call in self.pending()):
@@ -83,8 +93,8 @@ class Replay:
     def _resend(self, sent: m.CommitFile | m.WriteRange, path: str) -> FileStatus:
         """Make a recorded call again, for the journal to intercept.
 
-        The new ID `call` reaches the masters only if each matching call has failed for another path. The call is then
-        valid only for the revision that it names, not for later ones, because other clients may have written since.
+        The new ID `call` reaches the masters only if the journal skips every match. The call is then valid only for the
+        revision that it names, not for later ones, because other clients may have written since.
         """
         reply = self._core.change(lambda call: replace(sent, call=call, path=path, accepts_later=False), m.StatReply)
         return reply.status

@@ -11,8 +11,7 @@ class Target(NamedTuple):
     """The file that a commit changes, and the options of the commit's calls.
 
     After a conflict with another client, a commit normally continues on that client's revision. If `yields` is set, it
-    may give up instead (see `Yielding`). The committer leaves it unset while a conflict may be a replayed one. The
-    earlier attempt may have succeeded after that conflict, and the commit would then yield to its own revision.
+    may give up instead (see `Yielding`).
     """
 
     path: str
@@ -22,12 +21,13 @@ class Target(NamedTuple):
     is_new: bool = False  # the commit fails if the file exists
     is_small: bool = False  # the commit replaces the whole content, which may be sent inline
     yields: Yielding | None = None
-    outcomes: set[Outcome] | None = None  # collects the outcome of each check of the file's revision
+    outcomes: set[Outcome] | None = None  # `RevisionChecks.refresh` adds the outcome of each check
 
-    def mtime_after(self, base: FileStatus) -> int:
-        """Return the mtime for a change of the revision `base`: `mtime_ns`, or 0 for the time of the commit.
 
-        It is 0 if another client has written `base` after `mtime_ns`, because the mtime would otherwise move back.
-        """
-        changed_ns = min(base.mtime_ns, base.ctime_us * 1000)  # a program may have set the mtime to a future time
-        return 0 if self.mtime_ns < changed_ns else self.mtime_ns
+def mtime_for_change(base: FileStatus, written_ns: int) -> int:
+    """Return the mtime for a change of the revision `base`: `written_ns`, or 0 for the time of the commit.
+
+    It is 0 if another client has written `base` after `written_ns`, because the mtime would otherwise move back.
+    """
+    changed_ns = min(base.mtime_ns, base.ctime_us * 1000)  # a program may have set the mtime to a future time
+    return 0 if written_ns < changed_ns else written_ns

@@ -1,13 +1,12 @@
-"""The commit of a *late truncation*: a delayed truncation to size 0 of a file that another client has changed since.
+"""The commit of a *contested truncation*: a delayed truncation of a file that another client has changed since.
 
 A mount commits `O_TRUNC` together with the data that follows it. The commit must remove the bytes that the file had
-when the program emptied it (the *old* bytes), and keep those that other clients have stored since. This sense of "late"
-is unrelated to `Phase.LATE`.
+when the program emptied it (the *old* bytes), and keep those that other clients have stored since.
 
 | Module | Job |
 | --- | --- |
 | `by_edits` | The entry point. It lets the masters tell the two kinds of bytes apart, from their record of edits. |
 | `by_extents` | The fallback if the masters cannot. It fetches the extents, and commits the truncation itself. |
 | `extent_comparison` | Decides from two lists of extents what the fallback must do. |
-| `steps` | What the committer passes to this package, and what it gets back. |
+| `steps` | What the attempt at a commit passes to this package, and what it gets back. |
 """

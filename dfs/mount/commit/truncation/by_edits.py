@@ -1,4 +1,4 @@
-"""Commits a delayed truncation to size 0 of a file that another client has changed since.
+"""Commits a contested truncation: a delayed truncation of a file that another client has changed since.
 
 The commit must remove the *old* bytes, which the file had when the program emptied it, and keep the other client's. The
 masters record the recent *edits* of each file, the kind and range of each change, so they can do that in one command.
@@ -15,20 +15,20 @@ If they no longer have the edits, the result depends on the file:
 from dfs import errors
 from dfs.client.core import Core
 from dfs.mount.commit.truncation.by_extents import TruncationByExtents, has_only_grown
-from dfs.mount.commit.truncation.steps import LateTruncation, Steps, Truncated
+from dfs.mount.commit.truncation.steps import ContestedTruncation, Steps, Truncated
 from dfs.mount.layout import Layout
 from dfs.net.parts import FileStatus
 
 
-def commit_truncation(core: Core, late: LateTruncation, steps: Steps, earlier: Truncated) -> Truncated:
+def commit_truncation(core: Core, contested: ContestedTruncation, steps: Steps, earlier: Truncated) -> Truncated:
     """Commit a truncation. `earlier` is the result of replaying the writes of an earlier attempt."""
-    truncation = TruncationByEdits(core, late, steps)
+    truncation = TruncationByEdits(core, contested, steps)
     if earlier.replayed:
         # That attempt committed the truncation before its writes. A repeat would take them for another client's data.
         truncation.save_overwritten(earlier.replayed)
         return earlier
     now = steps.refresh()
-    truncated = late.history.truncated
+    truncated = contested.history.truncated
     if truncated is not None and truncated.extents:
         # `by_extents` has committed it before, and stored the appends of others again. The masters saw a replacement of
         # the whole content, so their edits no longer identify those appends.
@@ -41,7 +41,7 @@ class TruncationByEdits(TruncationByExtents):
 
     def commit(self, now: FileStatus) -> Truncated:
         """Ask the masters to merge. Each handler below that does not raise falls back to the base class."""
-        history = self._late.history
+        history = self._contested.history
         # `emptied` is set if the file had old bytes, and only `empty_revision` if it had none.
         emptied_revision = history.emptied.status.version if history.emptied else history.empty_revision
         try:
@@ -59,12 +59,12 @@ class TruncationByEdits(TruncationByExtents):
             elif not self._may_compare_extents(self._old):
                 raise
         else:
-            return Truncated(status, is_complete=self._late.is_complete)
+            return Truncated(status, is_complete=self._contested.is_complete)
         return super().commit(now)
 
     def _may_compare_extents(self, old: Layout) -> bool:
         """Return whether the extents can stand in for the edits that the masters lack."""
-        has_data = self._late.ranges.size > 0
-        if self._late.history.may_keep_old and not has_data:
+        has_data = self._contested.ranges.size > 0
+        if self._contested.history.may_keep_old and not has_data:
             return True
-        return has_only_grown(self._core, self._late.path, old)
+        return has_only_grown(self._core, self._contested.path, old)

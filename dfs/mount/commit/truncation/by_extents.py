@@ -1,10 +1,18 @@
-"""Commits a delayed truncation of a file that another client has changed, by comparing extents.
+"""Commits a contested truncation, a delayed one of a file that another client has changed, by comparing extents.
 
 The commit must remove the *old* bytes, which the file had when the program emptied it, and keep the other client's. The
-mount recorded the file's extents at that time. `extent_comparison` compares them with the current ones, and returns a
-plan that this module carries out. The *parts* are the data that the program has written since.
+mount recorded the file's extents at that time (`history.emptied`). `extent_comparison` compares them with the current
+ones, and returns `Replace` if others have only appended, or else `Erase`. The *parts* are the data that the program has
+written since. `Replace` commits them too; after `Erase`, the caller writes them.
 
-This is the fallback for when the masters cannot merge the truncation themselves (`by_edits`).
+This is the fallback for when the masters cannot merge the truncation themselves. `by_edits` calls its methods:
+
+1. A program empties a file that holds `old`, and another client appends `log`.
+2. The mount commits before the program has written. `commit` leaves `log`, which becomes `history.truncated`.
+3. The program writes `new`. In the next commit, `repeat` leaves `newlog`.
+
+Usually the data is there at step 2, and `commit` leaves `newlog` at once. If appends cannot be moved out of the way,
+`repeat` or `by_edits` calls `save_overwritten` before the data is written over them.
 """
 
 import itertools
@@ -16,7 +24,7 @@ from dfs.client.write.upload import NO_CALL
 from dfs.mount.buffers.dirty_ranges import DirtyRanges, Part, Range
 from dfs.mount.commit.commit_plan import CONFLICTS_MAX, uncommitted
 from dfs.mount.commit.truncation.extent_comparison import Erase, Replace, resolve, resolve_again
-from dfs.mount.commit.truncation.steps import LateTruncation, Steps, Truncated
+from dfs.mount.commit.truncation.steps import ContestedTruncation, Steps, Truncated
 from dfs.mount.layout import Extent, Layout, layout_of
 from dfs.net import messages as m
 from dfs.net.parts import HOLE_NUMBER, FileStatus, NewExtent
@@ -28,19 +36,22 @@ log = get_logger(__name__)
 class TruncationByExtents:
     """Tells the old bytes from those of other clients by comparing the file's extents with the recorded ones."""
 
-    def __init__(self, core: Core, late: LateTruncation, steps: Steps) -> None:
+    def __init__(self, core: Core, contested: ContestedTruncation, steps: Steps) -> None:
         self._core = core
-        self._late = late
+        self._contested = contested
         self._steps = steps
-        is_committed = late.history.truncated is not None  # by an earlier commit, ahead of the data
-        self._old = None if is_committed else late.history.emptied  # the bytes that are still to be removed
+        is_committed = contested.history.truncated is not None  # by an earlier commit, ahead of the data
+        self._old = None if is_committed else contested.history.emptied  # the bytes that are still to be removed
 
     def commit(self, now: FileStatus) -> Truncated:
-        """Apply the truncation to a file whose current status is `now`."""
+        """Remove the old bytes from a file whose current status is `now`.
+
+        The result is complete if the call has carried the parts, and they are all of the changes.
+        """
         if self._old is None:  # the caller writes the data as usual
             return Truncated(now)
         status, has_sent_parts = self._compare_and_commit(self._old, resolve)
-        return Truncated(status, is_complete=has_sent_parts and self._late.is_complete)
+        return Truncated(status, is_complete=has_sent_parts and self._contested.is_complete)
 
     def repeat(self, copied: Layout) -> Truncated:
         """Put the data in front of the appends of other clients.
@@ -50,14 +61,14 @@ class TruncationByExtents:
         status, has_sent_parts = self._compare_and_commit(copied, resolve_again)
         if not has_sent_parts:
             self.save_overwritten()
-        return Truncated(status, is_complete=has_sent_parts and self._late.is_complete)
+        return Truncated(status, is_complete=has_sent_parts and self._contested.is_complete)
 
     def save_overwritten(self, committed: Sequence[Range] = ()) -> None:
-        """Store the bytes that the remaining writes replace in the trash, at their offsets, unless all are zeros."""
-        file = self._core.download.open(self._late.path)
+        """Save to the trash what the writes outside the `committed` ranges will overwrite, unless it is all zeros."""
+        file = self._core.download.open(self._contested.path)
         spans = [
             (part.offset, part.length)
-            for part in uncommitted(self._late.ranges, committed)
+            for part in uncommitted(self._contested.ranges, committed)
             if not part.is_zero and part.offset < file.status.size
         ]
         overwritten = DirtyRanges(size=0)
@@ -67,7 +78,9 @@ class TruncationByExtents:
                 overwritten.write(offset, memoryview(data))
         status = file.status
         if overwritten.written and status.link_count:
-            saved = self._steps.store_in_trash(status.path, "overwritten", status, overwritten, self._late.chunk_size)
+            saved = self._steps.store_in_trash(
+                status.path, "overwritten", status, overwritten, self._contested.chunk_size
+            )
             log.warning("mount_bytes_overwritten", path=status.path, saved_as=saved)
 
     def _compare_and_commit(
@@ -79,13 +92,14 @@ class TruncationByExtents:
         """
         for _ in range(CONFLICTS_MAX):
             try:
-                now = _traced_layout(self._core, self._late.path, recorded)
+                now = _traced_layout(self._core, self._contested.path, recorded)
                 self._steps.refresh()  # it raises if the changes must no longer be applied
                 plan = make_plan(recorded, now)
                 if isinstance(plan, Erase):
                     return self._erase(now.status, plan), False
                 return self._replace(now.status, plan), True
             except errors.Conflict:
+                # A lost or replaced file raises `Conflict` too. Outside the `try`, that error ends the loop.
                 self._steps.refresh()
         raise errors.Conflict(f"{recorded.status.path!r} changes too often to be truncated")
 
@@ -95,7 +109,7 @@ class TruncationByExtents:
             for offset, length in plan.holes:
                 message = m.WriteRange(
                     call=NO_CALL,
-                    path=self._late.path,
+                    path=self._contested.path,
                     offset=offset,
                     chunks=(),
                     extents=(NewExtent(HOLE_NUMBER, offset=0, length=length),),
@@ -108,17 +122,17 @@ class TruncationByExtents:
 
     def _replace(self, status: FileStatus, plan: Replace) -> FileStatus:
         """Replace the revision of `status` with the parts, followed by a copy of the other clients' appends."""
-        parts_end = sum(part.length for part in self._late.parts)
+        parts_end = sum(part.length for part in self._contested.parts)
         appended_parts = self._read_parts(status, plan.appended, new_offset=parts_end)
-        return self._steps.replace(status, itertools.chain(self._late.parts, appended_parts))
+        return self._steps.replace(status, itertools.chain(self._contested.parts, appended_parts))
 
     def _read_parts(self, status: FileStatus, source: Range, new_offset: int) -> Iterator[Part]:
         """Yield a range of the revision of `status` as parts of up to one chunk, moved to start at `new_offset`."""
-        file = self._core.download.open(self._late.path)
+        file = self._core.download.open(self._contested.path)
         if file.version != status.version:
             raise errors.Conflict(f"{status.path!r} changed while it was being truncated")
         old_offset, length = source
-        chunk_size = self._late.chunk_size
+        chunk_size = self._contested.chunk_size
         for position in range(0, length, chunk_size):
             data = file.read_at(old_offset + position, min(chunk_size, length - position))
             yield Part(new_offset + position, len(data), memoryview(data))

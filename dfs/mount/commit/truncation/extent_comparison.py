@@ -2,7 +2,7 @@
 
 The truncation must remove the bytes that the file had at the time of the call, and none that another client has stored
 since. Chunks are immutable, so comparing two extent lists tells the two apart. Extents that compaction has moved
-meanwhile must first be traced back to their old chunks (`TraceExtents`).
+meanwhile must first be traced back to their old chunks (`TraceExtents`). A `Range` is an offset and a length.
 """
 
 from collections.abc import Iterable, Iterator
@@ -44,14 +44,19 @@ class _Unchanged(NamedTuple):
 def resolve(old: Layout, now: Layout) -> Replace | Erase:
     """Return how to apply a truncation of `old` to a file that has since become `now`.
 
-    The result is `Replace` if other clients have at most appended. If they have written at an offset, their bytes must
-    stay there, so the old bytes around them are erased in place.
+    | What other clients have done | Result |
+    | --- | --- |
+    | Nothing | `Replace`, which keeps nothing. |
+    | Only appended | `Replace`, which keeps the appends. |
+    | Replaced the file with a copy of itself | `Erase` of nothing. The copy is their data, even in the old chunks. |
+    | Anything else, such as a write at an offset | `Erase` of the old bytes. Their bytes must stay at their offsets. |
     """
     old_size = old.status.size
     size = now.status.size
     is_repacked = size == old_size and now.status.ctime_us == old.status.ctime_us  # compaction keeps the ctime
     if now.status.version == old.status.version or is_repacked:  # the content is the same, so nothing is kept
-        return Replace(appended=(size, 0))
+        nothing = (size, 0)
+        return Replace(appended=nothing)
 
     unchanged = list(_unchanged_ranges(old, now))
     has_all_old_bytes = old_size > 0 and sum(span.length for span in unchanged) == old_size
@@ -62,8 +67,9 @@ def resolve(old: Layout, now: Layout) -> Replace | Erase:
             return Replace(appended=(old_size, size - old_size))
 
     old_data = _merged(span for span in unchanged if not span.is_hole)
-    if old_data and size == old_size:
-        # Old bytes at the end of the file are cut off, so that they leave no zeros behind.
+    if old_data and size == old_size:  # any other size was set by another client, and stays
+        # Old bytes (o) behind the last new ones (N) are cut off, so that they leave no zeros: `ooNNoo` becomes `..NN`.
+        # A final hole alone stays. Holes have no identity, so it may be one that the other client has made.
         suffix_start, suffix_length = _merged(unchanged)[-1]
         last_data_start, _ = old_data[-1]
         ends_unchanged = suffix_start + suffix_length == size
@@ -74,9 +80,10 @@ def resolve(old: Layout, now: Layout) -> Replace | Erase:
 
 
 def resolve_again(copied: Layout, now: Layout) -> Replace | Erase:
-    """Return how to add the new data after the truncation alone was committed, with the result `copied`.
+    """Return how to add the new data if the truncation was committed before the program had written any.
 
-    That revision has no old bytes, only the appends of other clients, which belong behind the new data.
+    That commit has replaced the content with a copy of the other clients' appends, the revision `copied`. They belong
+    behind the new data.
     """
     size = now.status.size
     if isinstance(resolve(copied, now), Replace):  # the file still consists of appends

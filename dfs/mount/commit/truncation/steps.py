@@ -1,7 +1,7 @@
-"""The input and the result of the commit of a *late* truncation. No I/O.
+"""The input and the result of the commit of a *contested* truncation. No I/O.
 
-A mount commits `O_TRUNC` together with the data that follows it. It is late if another client has changed the file in
-between. The committer passes its operations as `Steps`, so that this package does not depend on it.
+A mount commits `O_TRUNC` together with the data that follows it. It is contested if another client has changed the
+file in between. `Attempt` passes its operations as `Steps`, so that this package does not depend on it.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -12,8 +12,10 @@ from dfs.mount.buffers.dirty_ranges import DirtyRanges, Part, Range
 from dfs.mount.commit.history import History
 from dfs.net.parts import FileStatus
 
+type StoreInTrash = Callable[[str, str, FileStatus, DirtyRanges, int], str]  # `Committer.store_in_trash`
 
-class LateTruncation(NamedTuple):
+
+class ContestedTruncation(NamedTuple):
     """The uncommitted changes of a file that a program has emptied, and that another client has changed since."""
 
     path: str
@@ -35,8 +37,8 @@ class Steps(NamedTuple):
     replace: Callable[[FileStatus, Iterable[Part]], FileStatus]
     # Truncate the file to the given size. Raise `Conflict` unless the given status is current.
     truncate: Callable[[FileStatus, int], FileStatus]
-    # `Committer.store_in_trash`.
-    store_in_trash: Callable[[str, str, FileStatus, DirtyRanges, int], str]
+    # Save bytes that the commit will overwrite.
+    store_in_trash: StoreInTrash
     # Return a context in which calls are not recorded, so that no later attempt replays them.
     unrecorded: Callable[[], AbstractContextManager[None]]
 

@@ -1,6 +1,6 @@
 """One file in a fake cluster, behind the interfaces of `Committer` and `CallJournal`.
 
-`Cluster.apply` follows the steps of `Committer.apply`, but takes effect at once, and has at most two calls.
+`Cluster.apply` follows the steps of `Attempt.run`, but takes effect at once, and has at most two calls.
 """
 
 from collections.abc import Iterable
@@ -213,7 +213,7 @@ class Cluster:
         return None
 
     def _starting_revision(self, changes: Changes) -> FileStatus:
-        """See `Committer._base_after_uncertain_attempt`."""
+        """See `Attempt._starting_revision`."""
         history = changes.history
         if not history.is_uncertain or history.tried_size <= changes.ranges.min_size:
             return changes.base
