@@ -10,6 +10,18 @@ are special:
 | `STORED` | Not a stored attribute. Reading it commits all changes of the mount. |
 | `UNSTORED`, `ABANDONED` | Not stored either. They name the files whose commit has failed or was abandoned. |
 
+`PORTABLE_XATTR` lets tar and rsync copy that metadata with a file. Some programs remove every attribute that they have
+listed, which must neither fail nor erase the metadata. So a removal by a program that has listed it succeeds, but only
+hides it from that program. On a file without S3 metadata, it can be an ordinary attribute, which is removed.
+
+SETATTR clears the set-id bits in these cases:
+
+- The kernel asks for that with a truncation (`SET_KILL_SUIDGID`).
+- A chown clears the bits that the file has before it (`_new_attributes`). If another client has set them unnoticed,
+  they are cleared afterwards (`_set_access`).
+- A chown of an open file has failed (`_set_access`).
+- The request has no fields, and the caller is the owner or root (`_set`).
+
 dfs.mount.handlers defines the terms, such as *content* and *key*.
 """
 
@@ -100,7 +112,7 @@ class AttributeRequests:
         valid = wanted.valid
         node = self._nodes[header.node]
         content = self._contents.get(node)
-        if content is not None:
+        if content is not None:  # this request may commit, which must not wait for more of the thread's own append
             content.end_append(header.pid)
         if valid & k.SET_SIZE:
             clears_set_ids = bool(valid & k.SET_KILL_SUIDGID)
@@ -120,8 +132,11 @@ class AttributeRequests:
                 self._changes.drop_privileges(header, node, unless_capable=True)
         if valid & k.SET_ATIME:
             node.atime_ns = time.time_ns() if valid & k.SET_ATIME_NOW else wanted.atime_ns
+        # The kernel always adopts the size in this reply, which replaces the daemon's record of the kernel's size.
+        # The reply can also overwrite the size that a concurrent lock sets, so the SETATTR counts as running until
+        # `end_change` (dfs.mount.cache.kernel_size).
         node.kernel_size.begin_setattr(header.pid)
-        with node.kernel_size.replacing():  # the kernel never discards the size in this reply
+        with node.kernel_size.replacing():
             return (self._statuses.attributes_reply(node),)
 
     def _set_access(self, header: k.Header, content: Content, wanted: k.SetAttributes) -> None:
@@ -142,7 +157,7 @@ class AttributeRequests:
                 ordered_attributes.clear_set_ids_at_commit(content)
             raise
         content.failed_chown &= ~owner_bits
-        if not wanted.valid & k.SET_MODE:  # the result of a chown may show set-id bits that it has missed
+        if not wanted.valid & k.SET_MODE:  # a chown, whose result may show bits that `_status_before_chown` lacked
             self._changes.drop_privileges(header, node)
 
     def _new_attributes(self, header: k.Header, node: Node, wanted: k.SetAttributes) -> NewAttributes:
@@ -200,7 +215,8 @@ class AttributeRequests:
         if _is_hidden(name):
             raise os_error(errno.EOPNOTSUPP)
         if name in _ACLS:
-            value = self._statuses.with_attributes(header).acls.get(name)
+            node = self._statuses.with_attributes(header)  # with current ACLs
+            value = node.acls.get(name)
         else:
             value = self._statuses.xattrs(self._nodes[header.node]).get(name)
         if value is None or (name == PORTABLE_XATTR and self._hides_metadata(header)):
@@ -215,7 +231,7 @@ class AttributeRequests:
         if public != names and not has_capability(header, CAP_SYS_ADMIN):
             names = public
         if PORTABLE_XATTR in names:
-            self._cleared.record_listing(header)
+            self._cleared.record_listing(header)  # a removal by this program will hide it instead of failing
             if self._hides_metadata(header):
                 names.remove(PORTABLE_XATTR)
         return _sized(b"".join(paths.encode_name(name) + b"\0" for name in names), size)
@@ -232,7 +248,7 @@ class AttributeRequests:
         else:
             new = NewAttributes(xattrs=((name, value),), xattr_flags=flags)
         try:
-            if name == PORTABLE_XATTR:
+            if name == PORTABLE_XATTR:  # its value is verified and converted, so `new` is not used
                 if self._hides_metadata(header):  # for the caller, the attribute does not exist
                     flags &= ~os.XATTR_CREATE
                 self._changes.set_object_metadata(node, value, flags)
@@ -241,7 +257,7 @@ class AttributeRequests:
                 self._changes.set_attributes(node, new)
         except LimitExceeded:
             raise os_error(errno.ENOSPC) from None  # as on a local disk; programs go on without the attribute
-        node.no_xattrs_s = NEVER
+        node.no_xattrs_s = NEVER  # forget that the node had no extended attributes
         return ()
 
     def _new_acl(self, header: k.Header, value: bytes) -> NewAttributes:
@@ -273,7 +289,7 @@ class AttributeRequests:
         return not self._shows_s3_metadata or self._cleared.is_hidden(caller)
 
     def _remove_object_metadata(self, caller: k.Header, node: Node) -> None:
-        """Remove `PORTABLE_XATTR`. For real S3 metadata that gives EPERM, unless it can be hidden from the caller."""
+        """Remove `PORTABLE_XATTR`. If it is S3 metadata, hide it from a caller that has listed it, or raise EPERM."""
         if not self._shows_s3_metadata:
             raise os_error(errno.ENODATA)
         try:

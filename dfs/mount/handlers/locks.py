@@ -5,7 +5,11 @@ revalidates the file after it acquires one. If that commit fails, the unlock is 
 (dfs.mount.data.deferred_unlocks).
 
 A request thread makes only the first attempt to take a lock. If the request must wait, or the kernel's caches of the
-file must be invalidated, dfs.mount.handlers.blocked_locks takes it over.
+file must be invalidated, the *polling thread* of dfs.mount.handlers.blocked_locks takes it over.
+
+FLUSH releases the `fcntl` locks of the closing process, and RELEASE those of the open file. RELEASE arrives after
+close(2) has returned, so the program may already be locking again. From `begin_release` to `end_release`, the lock
+requests that concern its owners therefore wait (dfs.mount.handlers.lock_owners).
 
 The *holder* (dfs.mount.remote.delegations) has all locks of this mount. It asks the masters for each, or grants them
 itself if the masters have *delegated* a file's locks to it. An *owner* is a process or an open file on this mount.
@@ -78,6 +82,7 @@ class LockRequests:
         - `contents` holds the open files.
         - `inherited` lists the locks of an earlier daemon, if there was one.
         - `sizes` is None if there is no kernel.
+        - `waits` decides how long a request waits for a cluster that does not answer.
         """
         handover = handover or HandoverState()
         self._holder = holder
@@ -141,6 +146,7 @@ class LockRequests:
         node = self._nodes[header.node]
         lock = _requested_lock(node, body)
         node.may_be_locked = True
+        # The thread's last write has returned, so the kernel has its size. `_revalidate` then need not update that.
         node.kernel_size.end_change(header.pid)
         if body.kind == k.UNLOCKED:
             self._unlock_range(node, lock)
@@ -173,12 +179,17 @@ class LockRequests:
             self._deferred.release(lock.inode)
 
     def _first_attempt(self, request: LockRequest, *, may_block: bool) -> bool:
-        """Try to take a lock and to revalidate its file. Return False if the polling thread has to continue."""
+        """Try to take a lock and to revalidate its file. Return True if both are done, and raise if the request fails.
+
+        Return False if the polling thread has to continue: to wait for the lock or for the end of an outage, both only
+        with `may_block`, or to invalidate the kernel's caches.
+        """
         node = request.node
         lock = request.lock
         try:
             if may_block:
-                with self._waits.suspended():  # the polling thread waits instead, so that any signal ends the wait
+                # Do not wait out an outage here. The polling thread does, so that any signal ends the wait.
+                with self._waits.suspended():
                     reply = self._take(lock, waits=True)
             elif is_connection_lock(lock) and not node.is_in_snapshot:  # SQLite's SHARED lock has a rule of its own
                 reply = self._connections.take(node, lock)
@@ -191,8 +202,8 @@ class LockRequests:
             request.is_taken = True
             return self._revalidate(node, lock)
         except DfsError as error:
-            if may_block and self._blocked.outlasts(error):
-                request.is_uncertain = error.may_have_happened
+            if may_block and self._blocked.outlasts(error):  # an outage, during which a blocking request goes on
+                request.is_uncertain = error.may_have_happened  # the masters may have granted the lock
                 return False
             if request.is_taken:
                 self._release_lock(lock)
@@ -235,14 +246,16 @@ class LockRequests:
         content = self._contents.get(node)
         if content is None:
             return True
-        mark_done = self._holder.revalidation(lock)
+        mark_done = self._holder.revalidation(lock)  # records the revalidation, or is None if none is needed
         if mark_done is None:  # the file's locks have stayed delegated to this mount since its last revalidation
             if content.is_dirty:  # the lock may have been downgraded
                 content.commit()
             return True
         if self._holder.may_follow_others(lock):  # another client may have held the lock, and changed names under it
             self._catch_up()
-        with suppress(*GONE):  # a stale handle can still be locked
+        # Dirty data can keep reads at an old revision, so commit it. Unlike above, this is only for the sake of reads,
+        # and a stale handle can still be locked. `may_commit` covers what another thread writes in the meantime.
+        with suppress(*GONE):
             if content.is_dirty:
                 content.commit()
         notify = self._notify if invalidates else None
@@ -277,7 +290,7 @@ class LockRequests:
             return self._flush_file(header, body)
         finally:
             if node is not None:
-                node.kernel_size.end_change(header.pid)
+                node.kernel_size.end_change(header.pid)  # as in `_set`, for a later lock by another thread
                 if _may_be_locked(node):
                     process = Owner(_inode_of(node), owner_id, is_flock=False)
                     self._unlock_owners(node, [process])
@@ -290,7 +303,9 @@ class LockRequests:
         if node is not None and not _may_be_locked(node) and handle not in self._owners:
             return self._release_file(header, body)
         try:
-            candidates: list[Owner] = []  # in addition to the owners that are registered for the handle
+            # `_owners` has those that have locked through the handle. Add the `flock` owner that the request names,
+            # and the owners whose handle is unknown.
+            candidates: list[Owner] = []
             if node is not None:
                 candidates = [Owner(_inode_of(node), owner_id, is_flock=True), *self._orphans(node)]
             owners = self._owners.begin_release(handle, self._with_locks(candidates))
@@ -298,7 +313,7 @@ class LockRequests:
         finally:
             self._owners.end_release(handle)
             answer = self._release_file(header, body)
-        if node is not None:
+        if node is not None:  # the close may have committed the data for which an unlock was deferred
             self._deferred.release(_inode_of(node))
         return answer
 

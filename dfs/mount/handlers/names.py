@@ -4,8 +4,11 @@ A lookup is answered from the cached listing of its directory if possible. Two l
 whole directory, because more usually follow.
 
 The change feed reports the changes of other clients with a delay. So no cache may answer that a name does not exist,
-unless the mount has the option `nocto` (`caches_absence`). The masters answer each such lookup, and
-dfs.mount.handlers.stale_retries checks that the kernel has not made it in a directory that was just replaced.
+unless the mount has the option `nocto` (`caches_absence`). The masters answer each such lookup.
+
+The kernel's own cache of names can be outdated too, and lead a request to a file or directory that another client has
+just moved or replaced. The request is then *refused* with ESTALE (`Conflict`), and the kernel resolves the path again
+and *retries* once (dfs.mount.handlers.stale_retries). `nocto` disables this check for directories and symbolic links.
 
 dfs.mount.handlers defines the terms, such as *dentry* and `asked_s`.
 """
@@ -51,7 +54,8 @@ class Names:
     ) -> None:
         """`expire` invalidates a dentry after the current request.
 
-        `caches_absence`: a lookup or a listing may lack a name that the change feed has not reported yet.
+        `caches_absence`: the mount has `nocto`. A lookup or a listing may then lack a name that the change feed has not
+        reported yet, and a path may lead through a directory or link that was just replaced.
         """
         self._client = client
         self._nodes = nodes
@@ -96,6 +100,7 @@ class Names:
         if name == "." and node.id != node_id:  # a second node would have its own page cache and dirty data
             self._nodes.forget(node.id, 1)
             raise errors.Conflict(f"inode {status.inode} has another file handle on this mount")
+        # This reply creates no dentry. With the node as its own parent, only the node decides how long it is valid.
         return self._statuses.referenced_reply(parent=node, node=node, status=status, asked_s=asked_s)
 
     def find(
@@ -127,6 +132,8 @@ class Names:
             # search the directories above their own for `.git` and the like.
             return None, asked_s
         except (errors.Conflict, *ABSENT) as error:
+            # The name does not exist, or `parent` itself is gone (`Conflict`). In the second case the kernel gets
+            # ESTALE. In the first it does too if the root was deleted, or if `check_path` finds `parent` replaced.
             parent_path = _directory_in(error)
             if parent.id == k.ROOT and parent_path is None and not self._statuses.has_root():
                 raise self._statuses.root_deleted() from None
@@ -136,7 +143,7 @@ class Names:
             if isinstance(error, errors.Conflict):
                 raise
             return None, asked_s
-        self._statuses.require_same(parent)
+        self._statuses.require_same(parent)  # in the trash, the request may have reached another directory of that name
         return status, asked_s
 
     def _listing(self, directory: Node, name: str) -> Listing | None:
@@ -180,10 +187,10 @@ class Names:
         """Raise `Conflict` if open(2) or truncate(2) may have reached a file through a name that it no longer has.
 
         The change feed is asynchronous, so close-to-open consistency needs this check against a fresh `status`. On
-        ESTALE the kernel resolves the path again and retries once. The retry always passes: the name referred to its
-        file during the system call, or the path is a link in /proc.
+        ESTALE the kernel resolves the path again and retries once. The retry always passes. Either its fresh lookups
+        have found the file under that name, or the path is like /proc/self/fd/3, which bypasses the file's names.
         """
-        if self.retries.end(caller):
+        if self.retries.end(caller):  # this request is the retry
             node.validated = status.path
         elif not self.is_still_named(node, status):
             raise self.retries.refuse(caller, node)
@@ -191,8 +198,9 @@ class Names:
     def is_still_named(self, node: Node, status: FileStatus) -> bool:
         """Return whether the cached names of a file are still valid.
 
-        `node.validated` saves the work next time: it is a path that a retry has accepted, or the link count and ctime
-        of a hard-linked file whose names were verified.
+        `node.validated` saves the work next time. For a file with one name, it is a path that a retry has accepted. For
+        a hard-linked file, it is the link count and ctime at which its names were verified. Each case below compares it
+        with its own kind of value, so the other kind, or "", never matches.
         """
         if node.is_in_snapshot:
             return True

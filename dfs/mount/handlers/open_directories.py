@@ -1,7 +1,9 @@
 """Handlers for OPENDIR, READDIR, READDIRPLUS and RELEASEDIR. `dfs.mount.handover.positions` defines the offsets.
 
 Each handle keeps the last page of entries that it has fetched from the masters, and serves requests from that page
-while it is current.
+while it is *current*: the directory has not changed since, and the change feed would have reported a change, or the
+page is very recent (`_is_current`). That covers the names. The attributes of a file change without its directory, so
+those of each entry need a further test (`is_listed_current`).
 
 The offset of an entry is a hash of its name, and means "continue after this name". Hashes start at `HASHED`. The
 offsets up to `DOTS` belong to "." and "..", and the last entry has `END`.
@@ -38,6 +40,7 @@ from dfs.runtime.log import get_logger
 LISTED_S: Final = TRACKED_VALID_S - 10.0  # how long the kernel caches a listing; its attributes must outlast it
 # The kernel may keep a listing only if it is smaller than this. If a cached listing ends at a page boundary and lacks
 # the offset that a handle continues from, the kernel reports the end of the directory instead of asking the daemon.
+# A smaller listing cannot end at a boundary.
 KERNEL_PAGE_SIZE: Final = 4096
 _NAME: Final = attrgetter("path")  # the status in a listing has only the name as its path
 _NO_ATTRIBUTES: Final = k.entry(NO_NODE, None, valid_s=0.0)  # in READDIRPLUS: the kernel looks the name up on use
@@ -113,14 +116,15 @@ class OpenDirectories:
     def _open(self, header: k.Header, _body: k.Body) -> tuple[bytes, ...]:
         node = self._nodes[header.node]
         now_s = time.monotonic()
-        if not self._names.caches_absence:
+        if not self._names.caches_absence:  # without `nocto`
+            # Raise ESTALE if an outdated dentry has led here, and another directory has the path now.
             self._names.retries.check_path(header, node, now_s)
         handle = self._handover.new_handle()
         slot = self._handover.save_handle(handle, header.unique, HandleNote(node.id))
         self._directories[handle] = _OpenDirectory(node, slot)
 
-        # The kernel may cache the listing while the change feed would report a change (`is_tracked`). It may also keep
-        # what it has cached since `listed_s`, if that is recent and the feed has reported nothing since.
+        # The kernel may cache the listing while the change feed is running (`is_tracked` without a node). It may also
+        # keep what it has cached since `listed_s`, if that is recent and the feed has not reported this node since.
         freshness = self._nodes.freshness
         reply_flags = 0
         if not node.is_in_trash and self._names.caches_absence and freshness.is_tracked(now_s):
@@ -169,6 +173,7 @@ class OpenDirectories:
         self, handle: int, directory: _OpenDirectory, offset: int, size: int, *, is_plus: bool
     ) -> tuple[bytes, ...]:
         """Return the encoded entries that follow an offset, up to `size` bytes, and record their offsets."""
+        # Find the page.
         node = directory.node
         after = "" if offset <= DOTS else self._name_at(handle, directory, offset)
         page = directory.page
@@ -177,6 +182,7 @@ class OpenDirectories:
             page = self._fetch(node, after)
             directory.page = page
 
+        # Begin with "." and "..". `offsets` and `names` collect the positions from which a later request may continue.
         no_attributes = _NO_ATTRIBUTES if is_plus else b""
         encoded = _dot_entries(node, no_attributes)[offset:] if offset < DOTS else []
         room = min(size, k.ENTRIES_SIZE_MAX) - sum(map(len, encoded))
@@ -188,6 +194,7 @@ class OpenDirectories:
             offsets.append(offset)
             names.append(paths.encode_name(after))
 
+        # Add the entries that fit. A page that was just fetched is outdated if the directory has changed meanwhile.
         is_listed_current = self._nodes.freshness.is_listed_current
         has_attributes = is_plus and self._is_current(node, page)
         last = None if page.has_more or not page.entries else page.entries[-1]
@@ -241,8 +248,8 @@ class OpenDirectories:
             if node.id == k.ROOT:
                 raise self._statuses.root_deleted() from None
             raise
-        self._statuses.require_same(node)
-        self._nodes.watch_listed(reply.entries, asked_s)
+        self._statuses.require_same(node)  # in the trash, the request may have reached another directory of that name
+        self._nodes.watch_listed(reply.entries, asked_s)  # makes the feed report them, as `is_listed_current` requires
         if not after and not reply.has_more:
             self._nodes.cache_listing(node, Listing(reply.entries, asked_s), changes)
         return _Page(after=after, entries=reply.entries, has_more=reply.has_more, asked_s=asked_s, changes=changes)

@@ -6,7 +6,14 @@ open file, which its `Content` holds. The kernel caches names and attributes for
 most `VALID_S`.
 
 `asked_s` is always the time at which a status was requested from the masters. It decides whether the status may be
-cached (dfs.mount.cache.freshness).
+cached (dfs.mount.cache.freshness). Besides `is_tracked`, there are three tests:
+
+- `is_undisturbed`: the feed has reported no change of the node since then, and has had no gap.
+- `is_latest`: in addition, this mount has not changed it. The reply may be put in a cache.
+- `is_current`: a reply that is still in a cache may be used, because the feed would have removed an outdated one.
+
+With each reply, the node also keeps its `acls` and `inherited_gid`, from which new entries inherit. `attributes_s`,
+`with_attributes`, `_has_attributes` and `_note_attributes` concern only those two fields.
 """
 
 import stat
@@ -71,7 +78,7 @@ class Statuses:
         if status is None or status.inode != node.inode:
             self._nodes.drop_listings(node)
             raise errors.Conflict(f"{node.name!r} no longer exists")
-        if _is_deleted_root(node, status):
+        if _is_deleted_root(node, status):  # still so, because no new directory has the mounted path
             return status  # not cached, because the feed would not report a new directory at the mounted path
         if node.id == k.ROOT:
             node.name = status.path
@@ -145,7 +152,7 @@ class Statuses:
         """Return the node of a request, after making sure that its `acls` and `inherited_gid` are current."""
         node = self._nodes[header.node]
         if not self._has_attributes(node):
-            self.attributes_reply(node)  # sets them
+            self.attributes_reply(node)  # the reply is discarded, but `_show` sets both fields
         return node
 
     def _has_attributes(self, node: Node) -> bool:
@@ -194,10 +201,12 @@ class Statuses:
         """Return the reply to GETATTR or SETATTR."""
         content = self._contents.get(node)
         dirty = None if content is None else content.dirty_status()
+        # The dirty status needs no request, but its ACLs may predate a change that the feed has reported.
         if dirty is not None and self._has_attributes(node):
             attributes = self._show(node, dirty, DIRTY_REVISION)
             return k.attributes(attributes, self._valid_s(node, dirty, NEVER))
-        is_refreshing = node.kernel_size.is_refreshing(time.monotonic())  # an open is being retried for its size
+        # After an open was refused because the kernel's size was too small, the kernel's retry must get the latest one.
+        is_refreshing = node.kernel_size.is_refreshing(time.monotonic())
         status, asked_s = self._committed(node, is_fresh=is_refreshing)
         valid_s = 0.0 if _is_deleted_root(node, status) else self._valid_s(node, status, asked_s)
         reply = k.attributes(self._attributes(node, status), valid_s)
@@ -207,8 +216,8 @@ class Statuses:
     def entry_reply(self, parent: Node, name: str, status: FileStatus, asked_s: float) -> bytes:
         """Return the reply for an entry of a directory, and count the reference that it gives the kernel."""
         node = self._nodes.refer(parent, name, status, asked_s=asked_s)
-        # An open verifies the cached names of a hard-linked file (`Names.is_still_named`). If this is the only one, the
-        # status has just done so.
+        # An open verifies the cached names of a hard-linked file (`Names.is_still_named`). If this is the only one,
+        # this lookup has verified it.
         if status.link_count > 1 and not node.aliases:
             node.validated = (status.link_count, status.ctime_us)
         return self.referenced_reply(parent, node, status, asked_s)
@@ -221,7 +230,7 @@ class Statuses:
         except BaseException:
             self._nodes.forget(node.id, 1)
             raise
-        if not node.is_open:
+        if not node.is_open:  # otherwise the ACLs may have come from the content, which is older than `asked_s`
             self._note_attributes(node, asked_s)
         return reply
 
@@ -239,7 +248,10 @@ class Statuses:
         return k.entry(node.id, attributes, self._valid_s(node, status, asked_s, parent)), node
 
     def _attributes(self, node: Node, status: FileStatus) -> k.Attributes:
-        """Return the attributes of a node for the kernel: `status` with the uncommitted changes applied."""
+        """Return the attributes of a node for the kernel: `status` with the uncommitted changes applied.
+
+        This passes a newer status on to an open file, and fetches another one if this mount has committed since.
+        """
         while True:
             content = self._contents.get(node)
             revision = revision_of(status)
@@ -254,17 +266,21 @@ class Statuses:
                 break
             status = self.fetch(node)  # the given one predates a local commit
 
+        # A content that is dirty without a `dirty_status` has only an uncommitted ctime.
         if content is not None and content.is_dirty and status.inode == node.inode:
-            content.update(status)  # only a ctime is uncommitted here, and it must not replace a later one
+            content.update(status)  # so that this ctime does not replace a later one
         attributes = self._show(node, status, revision)
+
+        # Two cases show other times than the masters have. First, this mount has appended a record to the chunk that
+        # still takes appends (the *tail*). The masters learn the time of that up to `TOUCH_INTERVAL_S` later.
         record = node.last_record
         if record is not None and record.is_in_tail_of(status) and record.time_ns > attributes.mtime_ns:
-            # This mount has appended to the file. The masters learn the time of that up to `TOUCH_INTERVAL_S` later.
             return attributes._replace(
                 atime_ns=record.time_ns if node.atime_ns is None else node.atime_ns,
                 mtime_ns=record.time_ns,
                 ctime_ns=max(attributes.ctime_ns, record.time_ns),
             )
+        # Second, an open file keeps the ctime of the program's last change, although its commit has stored a later one.
         if content is not None:
             ctime_us = content.shown_ctime_us(status)
             if ctime_us != status.ctime_us:
