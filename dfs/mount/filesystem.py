@@ -158,7 +158,9 @@ class Filesystem:
             pods=pods,
         )
         # The holder of locks and delegations comes before any commit, which may need its fencing token.
-        self._holder = DelegatingHolder(client, handover, self._files, self._may_write, self._grants.refresh)
+        self._holder = DelegatingHolder(
+            client, handover, self._files.locked_files, self._may_write, self._grants.refresh
+        )
         self._unanswered = self._restore_handles(handover)
         self._lease = OpenFileLease(client, handover.lease_id(), self._open_nodes, self._nodes.unlinked)
         self._start_background_work(is_successor=is_successor, has_feed=k.Feature.HAS_EXPIRE_ONLY in features)

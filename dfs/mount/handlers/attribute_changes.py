@@ -81,7 +81,7 @@ class AttributeChanges:
         if not is_done:  # it is not S3 metadata, but an ordinary attribute with the same name
             self.set_attributes(node, NewAttributes(xattrs=((PORTABLE_XATTR, value),), xattr_flags=flags))
         if content is not None:
-            self._files.record_metadata(content)
+            self._files.handles.record_metadata(content)
 
     def drop_privileges(self, caller: k.Header, node: Node, *, unless_capable: bool = False) -> None:
         """Clear the set-id bits of a file before `caller` changes its data.

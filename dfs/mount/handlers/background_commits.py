@@ -1,11 +1,11 @@
 """Runs the commits that no request waits for: those of old dirty data, and the retries for closed files.
 
 The `Content` of an open file holds its uncommitted (*dirty*) data, and stays in the table of open files while it has
-*users*, such as handles (dfs.mount.handlers.open_files). If the commit at the last close fails, this module becomes a
-user, and retries until the commit succeeds or the file is deleted.
+*users*, such as handles (dfs.mount.handlers.open_contents). If the commit at the last close fails, this module becomes
+a user, and retries until the commit succeeds or the file is deleted.
 
-The server calls `start_due` periodically. It also retries the saving of data that can no longer be applied to its file
-(dfs.mount.commit.copies), and closes the idle writers of appends (dfs.mount.commit.appenders).
+One thread of the server calls `start_due` periodically. It also retries the saving of data that can no longer be
+applied to its file (dfs.mount.commit.copies), and closes the idle writers of appends (dfs.mount.commit.appenders).
 """
 
 from collections.abc import Callable, Iterable, Sized
@@ -21,7 +21,11 @@ from dfs.net.messages import KeyRights
 
 
 class BackgroundCommits:
-    """Thread-safe."""
+    """Schedules the background commits. Only one thread may call `start_due`; any may call the other methods.
+
+    The two sets need no lock, because only `start_due` tests and then changes them. Other threads only add to
+    `retrying`, and remove from `_queued`.
+    """
 
     def __init__(
         self,
@@ -38,8 +42,8 @@ class BackgroundCommits:
         self._grants = grants
         self._release = release
         self._writers = writers
-        # The closed files that are still dirty, as added by `OpenFiles.release`. Each entry counts as one user of its
-        # content and one reference to its node, until `release_later`.
+        # The closed files that are still dirty. Each entry counts as one user of its content and one reference to its
+        # node, from `retry_later` until `release_later`.
         self.retrying: set[Content] = set()
         self.is_stopped = False  # after the unmount; the queued tasks are then skipped
         # The *subjects* of the tasks that have not ended: a content, the copies or the appenders. Each has one at most.
@@ -87,8 +91,13 @@ class BackgroundCommits:
             return False
         return self._services.refusals.may_lack_room(content.node) and bool(self._writers(content))
 
+    def retry_later(self, content: Content) -> None:
+        """Take the place of the last user of a dirty content, and add a reference that keeps its node."""
+        self._services.nodes.hold(content.node)
+        self.retrying.add(content)
+
     def release_later(self, content: Content) -> None:
-        """Remove a user from a closed file, and the hold on its node. This may commit, so another thread does it."""
+        """Remove a user from a closed file, and a reference from its node. This may commit, so another thread does."""
         self._services.background.submit(self._release_held, content)
 
     def _release_held(self, content: Content) -> None:
@@ -104,7 +113,7 @@ class BackgroundCommits:
         if content.user_count != 1:  # it was opened or released meanwhile
             return False
         content.discard(errors.Conflict("the file was deleted before its changes could be committed"))
-        self._services.abandoned.forget(content.node.inode)
+        self._services.abandoned.forget(content.node.inode)  # no later fsync need report a loss in a deleted file
         return True
 
     def _is_deleted(self, content: Content) -> bool:
@@ -126,4 +135,5 @@ class BackgroundCommits:
 
     def is_denied(self, content: Content) -> bool:
         """Return whether the key has lost its rights to a file. Without any, the masters report it as deleted."""
+        # Opening a file for writing requires `APPEND`, so the key had at least that right.
         return not self._grants.has(content.node, KeyRights.APPEND)

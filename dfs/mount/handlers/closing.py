@@ -77,26 +77,29 @@ class CloseRequests:
         is_before_first_write = was_just_emptied and not content.has_dirty_data and not content.is_stale
 
         if self._background_commits.awaits_data(content):
-            # The file is emptied, and there may be no room for its new data. The old content must then survive further
-            # closes too, such as that of a child which has inherited the descriptor from the opener.
+            # The file is emptied, and its quota or the cluster was full when last seen, so its new data may be refused.
+            # The old content must then survive every close while the opener or the caller has the file open, such as
+            # the close by a child that has inherited the descriptor.
             pids = {header.pid, file.opener_pid}
             file.is_flush_deferred = any(_has_open(pid, file.node) for pid in pids)
-        else:
+        else:  # only the first close is deferred
             file.is_flush_deferred = is_before_first_write and _has_open(header.pid, file.node)
         if file.is_flush_deferred:
-            content.end_append(header.pid)
+            content.end_append(header.pid)  # as `commit` does: no later commit need wait for more of an append
         else:
             file.commit(header)
 
+        # A program such as tar sets the metadata of an S3 object as an extended attribute before it writes the data.
+        # Store that now (dfs.mount.data.object_metadata), if the access key permits it.
         if self._files.may_change(file.node):
-            self._metadata.closed(content)  # stores the S3 metadata that has waited for the data, if any
+            self._metadata.closed(content)
         if content.user_count == 1:  # while the file was open, its commits did not change the ctime that it shows
             content.show_stored_ctime()
         return ()
 
     def _release(self, _header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         handle, _ = body
-        file = self._files.remove_handle(handle)
+        file = self._files.handles.remove(handle)
         if file is None:
             return ()
         content = file.content
@@ -106,7 +109,7 @@ class CloseRequests:
             # would commit only for the last user.
             if file.is_flush_deferred and content.user_count > 1:
                 content.commit_quietly()
-            self._files.release(content)
+            self._files.contents.release(content)
             if file.is_writable:
                 content.record_close()
             self._handover.records.drop([file.slot])
@@ -124,10 +127,11 @@ class CloseRequests:
     def sync(self, file: OpenFile, caller: k.Header) -> None:
         """Make a file durable, and with it everything that is already in the write-back queue."""
         file.commit(caller)
-        file.draft.record_sync()
+        file.draft.record_sync()  # the masters may keep this content as a version (dfs.mount.remote.drafts)
         self._client.flush()
-        # If the mount has given up the changes of an earlier, closed handle, report that now, as to `sync FILE`. A
-        # handle that has written does not get that error, which it would take for the loss of its own data.
+        # If the mount has given up (*abandoned*) the changes of an earlier, closed handle, report that once, so that
+        # the command `sync FILE` fails. A handle that has written would take that error for the loss of its own data.
+        # The request is identified without `RESENT`, so that it gets the error again if the kernel resends it.
         if not file.has_written:
             self._files.abandoned.report([file.node.inode], caller.unique & ~k.RESENT)
 
@@ -153,8 +157,9 @@ class CloseRequests:
                 content.commit()
         except errors.DfsError as error:
             is_refusal = isinstance(error, errors.QuotaExceeded | errors.AccessDenied)
+            # A key that has lost all rights to a file gets no `AccessDenied`: the masters report the file as deleted.
             if not is_refusal and not self._background_commits.is_denied(content):
-                raise
+                raise  # neither a quota nor missing rights
             if self._nodes[directory_id] in content.node.lineage():
                 raise
 

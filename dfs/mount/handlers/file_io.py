@@ -5,8 +5,14 @@ Written data stays in the content until it is committed, for example at a close 
 handlers also tell `node.kernel_size` how each reply changes the size that the kernel has cached.
 
 A large write(2) with O_APPEND arrives as several requests, which a commit should not separate. `content.end_append`
-records that a thread has gone on to another request, so its append is complete. A *draft* secret marks the changes
-through one handle as one version of the file (dfs.mount.remote.drafts). dfs.mount.handlers defines the other terms.
+records that a thread has gone on to another request, so its append is complete.
+
+Each change carries a secret from the handle's `draft`, by which the masters keep the changes through one handle as one
+version of the file (dfs.mount.remote.drafts). dfs.mount.handlers defines the other terms.
+
+Three methods give a status to a content. `update` is for any status that was fetched. Dirty data can keep it from
+adopting a later revision, so `catch_up` follows where the size must be right, and commits that data.
+`update_after_change` replaces `update` for the reply to a change that has bypassed the content.
 """
 
 import contextlib
@@ -117,7 +123,7 @@ class FileIo:
         content = file.content
         content.end_append(header.pid)
         if not file.is_writable:
-            self._files.use_prefetched(content, may_wait=True)
+            self._files.caches.use_prefetched(content, may_wait=True)
         if file.is_direct:
             return (content.read(offset, size, is_direct=True),)
         file.node.paged_s = time.monotonic()  # for `note_direct_write`
@@ -164,11 +170,14 @@ class FileIo:
         is_resent = request != header.unique
         is_mapped = bool(write_flags & k.WRITE_FROM_CACHE)  # the kernel is writing back a page of a mapping
 
-        # The writer's session (see setsid(2)) decides on which locks the commit depends. It need not be the opener's.
+        # Record the writer's session (see setsid(2)), which need not be the opener's. It decides on which locks the
+        # commit depends. From `last_writer`, a commit that has failed learns whether the writer is still running.
         if not is_mapped:
             session = session_of(header.pid)
             content.add_writer(session)
             content.last_writer = (handle, session)
+
+        # A write removes the file's privileges: its set-id bits and its capabilities.
         if write_flags & k.WRITE_KILL_SUIDGID:
             self._changes.drop_privileges(header, file.node)
             if not content.is_current:  # the cached mode may lack set-id bits that another client has set
@@ -180,7 +189,7 @@ class FileIo:
         if is_append:
             is_duplicate = is_resent and request in self._handover.appended  # the previous daemon has appended it
             if not is_duplicate:
-                self._files.require_permitted(content)
+                self._files.require_permitted(content)  # the commit chooses the offset, so the kernel's is not checked
                 writing.append(content, data, request, header.pid)
         else:
             if not is_resent:  # otherwise the previous daemon has checked, and may have the data
@@ -209,10 +218,11 @@ class FileIo:
         if size == 0 and not file.is_nonblocking:
             writing.admit_rewrite(content)
         content.add_writer(session_of(caller.pid))
+        # The reply with the layout includes the status, so one request is enough in either case.
         layout = self._files.layout(content.node) if size == 0 else None
         status = self._update(content) if layout is None else layout.status
         if clears_set_ids:
-            if layout is not None:
+            if layout is not None:  # `drop_privileges` takes the mode from the content, which has not seen this status
                 content.update(layout.status)
             self._changes.drop_privileges(caller, node)
         secret = file.draft.for_truncation(time.monotonic())
@@ -220,7 +230,7 @@ class FileIo:
 
     def truncate_path(self, caller: k.Header, node: Node, size: int, *, clears_set_ids: bool) -> None:
         """Change the size of a file, as truncate(2) does. No close will follow, so this commits immediately."""
-        content, status, _ = self._files.acquire(node)
+        content, status, _ = self._files.contents.acquire(node)
         try:
             self._names.require_named(caller, node, status)
             content.add_writer(session_of(caller.pid))
@@ -234,7 +244,7 @@ class FileIo:
                 layout = self._files.layout(node)
             self._resize(caller, content, size, status=status, layout=layout, is_immediate=True)
         finally:
-            self._files.release(content)
+            self._files.contents.release(content)
 
     def _resize(
         self,
@@ -247,10 +257,11 @@ class FileIo:
         draft: bytes = b"",
         is_immediate: bool = False,
     ) -> None:
-        """Truncate or extend a content. `status` was just fetched.
+        """Truncate or extend a content. `status` was just fetched, and `draft` is the secret of the handle, if any.
 
-        `layout` has the current extents of a file that is being emptied. It lets the truncation wait for the commit of
-        the data that follows, unless `is_immediate`.
+        - With `layout`, the current extents of a file that is being emptied, the earlier changes are dropped. The
+          truncation can wait for the commit of the data that follows, unless `is_immediate`.
+        - Without it, they remain, and may first have to be merged with another client's revision in `status`.
         """
         if layout is None:
             resizing.merge_before_resize(content, size, status)
@@ -313,7 +324,7 @@ class FileIo:
         target.has_written = True
         size = source.content.size
         source_revision = revision_of(source.content.status)
-        # With pending calls, the previous daemon has checked this. Its copy may have grown the target since.
+        # Check the range, unless the previous daemon has done so and begun the copy, which may have grown the target.
         if not self._handover.calls.pending:
             is_whole_file = source_offset == 0 and 0 < size <= min(length, k.COPY_SIZE_MAX)
             if not is_whole_file or target_offset != target.content.size or source.node is target.node:
@@ -321,6 +332,8 @@ class FileIo:
 
         self._changes.drop_privileges(header, target.node, unless_capable=True)
         status = self._concat(source, target, asked_s)
+        # The data is appended now. An unexpected size means that another client has just changed one of the files. If
+        # that was the source, the target has its new data, and the reply counts at most the expected bytes.
         has_expected_size = status.size == target_offset + size
         if not has_expected_size and revision_of(self._statuses.fetch(source.node)) == source_revision:
             # The source is unchanged, so another client has resized the target, and the data was appended at the wrong
@@ -329,7 +342,7 @@ class FileIo:
                 self._files.committer.truncate_revision(target.node.path, status, max(0, status.size - size))
             raise os_error(errno.EOPNOTSUPP)
         self._record_change(target.content, status, asked_s)
-        if status.size <= target_offset:  # a reply of 0 bytes would mean the end of the source
+        if status.size <= target_offset:  # nothing was added, but a reply of 0 bytes would mean the end of the source
             raise os_error(errno.EOPNOTSUPP)
         copied = min(status.size - target_offset, size)
         target.node.kernel_size.written(target_offset, target_offset + copied, header.pid)

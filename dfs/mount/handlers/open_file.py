@@ -1,4 +1,4 @@
-"""The state of one handle of a regular file. dfs.mount.handlers.open_files has the table of all handles."""
+"""The state of one handle of a regular file. dfs.mount.handlers.open_handles has the table of all handles."""
 
 import os
 

@@ -1,20 +1,24 @@
-"""The table of open files: their handles, and the content that all handles of a file share.
+"""Assembles the parts that manage open files, and has the operations that span several parts or all files.
 
-Each open file description has a handle (`OpenFile`). Each open file has one `Content`, which holds its dirty data and
-counts its *users*: the handles, and operations such as a truncation by path. `acquire` adds a user and `release`
-removes one. The last user commits the content. If that fails, the content stays in the table, and
-dfs.mount.handlers.background_commits retries.
+Each open file description has a *handle* (`OpenFile`). All handles of a file share one `Content`, which holds its dirty
+data. The handlers in `opening`, `file_io` and `closing` reach the parts through these attributes of `OpenFiles`:
 
-A content becomes *stale* if the revision under its changes no longer exists, as after a restore of the masters from a
-backup. Its handles then fail, and it leaves the table, so that the next open gets a new one.
+| Attribute | Module | Job |
+| --- | --- | --- |
+| `contents` | `open_contents` | Creates the content of a file for its first user, and closes it after the last. |
+| `handles` | `open_handles` | Adds and removes handles, and records them for the next daemon. |
+| `caches` | `kernel_caches` | Records which revision the kernel's pages of a file have. |
+| `background_commits` | `background_commits` | Commits old dirty data, and retries for closed files. |
+| `locked_files` | `locked_files` | Discards the dirty data that was written under a lost lock. |
 
-Each handle has a record in the handover state, from which the next daemon rebuilds the table. The requests themselves
-are handled by the modules `opening`, `file_io` and `closing`. dfs.mount.handlers defines the other terms.
+The first three share one lock, and each says what it does under it. Their tables are read without the lock, so a loop
+over one takes a copy first.
+
+`OpenFiles` itself creates the `Services` that all commits share (dfs.mount.commit), finds and checks the file of a
+request, and commits all files, as at the unmount. dfs.mount.handlers defines the other terms.
 """
 
-import contextlib
 import errno
-import os
 import threading
 import time
 from collections.abc import Iterable
@@ -22,9 +26,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from typing import Final
 
 from dfs import errors
-from dfs.client.read.open_file import DfsFile
 from dfs.mount.buffers.memory import Memory
-from dfs.mount.cache.freshness import NEVER, may_open_at
 from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.commit.abandoned import AbandonedFiles
 from dfs.mount.commit.appenders import Appenders
@@ -37,31 +39,29 @@ from dfs.mount.data.object_metadata import ObjectMetadata
 from dfs.mount.data.page_cache import PageFollower
 from dfs.mount.data.prefetch import Prefetcher
 from dfs.mount.fuse import protocol as k
-from dfs.mount.fuse.credentials import is_in_container
 from dfs.mount.grants import MountGrants
 from dfs.mount.handlers.background_commits import BackgroundCommits
 from dfs.mount.handlers.handler import Notify, os_error
+from dfs.mount.handlers.kernel_caches import KernelCaches
+from dfs.mount.handlers.locked_files import LockedFiles
+from dfs.mount.handlers.open_contents import OpenContents
 from dfs.mount.handlers.open_file import OpenFile
+from dfs.mount.handlers.open_handles import OpenHandles
 from dfs.mount.handlers.statuses import Statuses
-from dfs.mount.handover.calls import COMMIT
-from dfs.mount.handover.file_journal import RecoveredFile
 from dfs.mount.handover.formats import HandleNote
 from dfs.mount.handover.records import Record
 from dfs.mount.handover.state import HandoverState
 from dfs.mount.layout import Layout
-from dfs.mount.remote.client import MountClient, status_of
-from dfs.mount.remote.drafts import Draft
-from dfs.mount.remote.fencing import Protects, Scope
-from dfs.mount.status import NO_REVISION, Revision, revision_of
+from dfs.mount.remote.client import MountClient
+from dfs.mount.status import NO_REVISION
 from dfs.net.messages import KeyRights
-from dfs.net.parts import FileStatus
 
 COMMITTERS: Final = 4  # threads for background commits
 SHUTDOWN_S: Final = 20.0  # after an unmount, the time within which the commits of open files may start
 
 
 class OpenFiles:
-    """Thread-safe."""
+    """The open regular files of a mount. Thread-safe."""
 
     def __init__(
         self,
@@ -79,22 +79,24 @@ class OpenFiles:
         has_close_to_open: bool,
         pods: Pods,
     ) -> None:
-        """Other classes read `contents`, but only this one modifies it.
+        """`contents` is an empty table, which the parts fill and other handlers read.
 
-        `has_close_to_open`: every open asks the masters for the current revision.
+        `has_close_to_open`: every open asks the masters for the current revision. It is false with `nocto`.
         """
         self._client = client
         self._nodes = nodes
-        self._statuses = statuses
         self._grants = grants
-        self._metadata = metadata
-        self._notify = notify
         self._handover = handover
-        self._lock = threading.Lock()  # guards `_contents` and the user counts
+        self._lock = threading.Lock()
         self._contents = contents
         self._files: dict[int, OpenFile] = {}  # by handle
 
         self.prefetcher = None if has_close_to_open else Prefetcher(client, nodes)
+        self._pages = PageFollower(nodes.freshness, notify)
+        self.handles = OpenHandles(self._files, contents, self._lock, metadata=metadata, handover=handover)
+        self.caches = KernelCaches(self._lock, notify, self._pages, self.prefetcher)
+
+        # What the commits of all files share
         self._background = ThreadPoolExecutor(COMMITTERS, "dfs-mount-commit")
         self._appenders = Appenders(client, chunk_size)
         self.abandoned = AbandonedFiles(handover, nodes)
@@ -108,7 +110,6 @@ class OpenFiles:
             chunk_size=chunk_size,
         )
         self.refusals = Refusals(client, memory, self._retry)
-        self._pages = PageFollower(nodes.freshness, notify)
         self._services = Services(
             client=client,
             committer=self.committer,
@@ -120,202 +121,69 @@ class OpenFiles:
             copies=self.copies,
             background=self._background,
             chunk_size=chunk_size,
-            on_stale=self._detach,
+            on_stale=lambda node: self.contents.detach(node),  # noqa: PLW0108 - `contents` is created below
             on_new_attributes=lambda node: notify(k.invalidate_inode(node.id, with_pages=False)),
             on_new_content=self._pages.drop,
-            on_cancelled=self._fail_rewriters,
-            has_writers=self._has_writers,
-            is_writer_running=self._is_writer_running,
+            on_cancelled=self.handles.fail_rewriters,
+            has_writers=self.handles.has_writers,
+            is_writer_running=self.handles.is_writer_running,
             pods=pods,
             refusals=self.refusals,
         )
+
+        # The parts that commit
+        self.locked_files = LockedFiles(self._files, contents, self._services)
         self.background_commits = BackgroundCommits(
-            self._services, statuses, grants, release=self.release, writers=self._writers
+            self._services,
+            statuses,
+            grants,
+            release=lambda content: self.contents.release(content),  # noqa: PLW0108 - as for `on_stale`
+            writers=self.handles.writers,
+        )
+        self.contents: OpenContents = OpenContents(
+            contents,
+            self._lock,
+            self._services,
+            statuses=statuses,
+            handles=self.handles,
+            caches=self.caches,
+            background_commits=self.background_commits,
+            prefetcher=self.prefetcher,
         )
 
     def restore(self, handles: Iterable[tuple[Node, Record, HandleNote]]) -> None:
         """Continue with the handles and the dirty data of the previous daemon."""
-        recovered = self._handover.files()  # `_resume` removes those that it has used
+        recovered = self._handover.files()
         for node, record, note in handles:
-            self._restore_handle(node, record, note, recovered)
-        without_handle = []  # files that were being truncated by path, or closed
-        for node_id, recovered_file in tuple(recovered.items()):
-            if (closed := self._nodes.get(node_id)) is not None:
-                content = self._resume(closed, recovered_file.state.status, recovered)
-                without_handle.append(content)
+            content = self.contents.restore_user(node, note, recovered)
+            self.handles.restore(record, note, content)
+        self.contents.finish_restore(recovered)
 
-        # Forget the recorded calls of the commits that no file will resume.
-        running = {content.commit_key for content in self._contents.values()}
-        calls = self._handover.calls
-        calls.forget(key for key in calls.keys - running if key & COMMIT)
-        for content in without_handle:
-            content.user_count = 1
-            self._nodes.hold(content.node)
-            self.background_commits.release_later(content)
+    # --- the file of a request ------------------------------------------------------------------------------
 
-    def _restore_handle(
-        self, node: Node, record: Record, note: HandleNote, recovered: dict[int, RecoveredFile]
-    ) -> None:
-        assert note.status is not None, "a directory handle"
-        if note.is_stale:
-            content = Content(self._services, node, note.status, NEVER)
-            content.resume_stale()
-        else:
-            content = self._contents.get(node) or self._resume(node, note.status, recovered)
-        content.resume_writers(note.writers)
-        content.take_in(note.status)
-        content.user_count += 1
-        if note.flags & os.O_APPEND:
-            content.is_appended = True
-        if note.flags & os.O_ACCMODE != os.O_RDONLY:
-            content.is_writable = True
-            self._metadata.opened(content, note.status)  # the first of these statuses that has S3 metadata counts
-            self._metadata.opened(content, content.status)
-        file = OpenFile(content, note.flags, record.slot, Draft())
-        file.has_written = file.is_writable  # it may have written under the previous daemon
-        self._files[record.key] = file
+    def find(self, handle: int) -> OpenFile | None:
+        """Return an open file, or None if the handle is not one of a regular file."""
+        return self._files.get(handle)
 
-    def _resume(self, node: Node, status: FileStatus, recovered: dict[int, RecoveredFile]) -> Content:
-        """Add the content of a file to the table, with the dirty data that the previous daemon has left."""
-        content = Content(self._services, node, status, NEVER)
-        self._contents[node] = content
-        node.is_open = True
-        if (recovered_file := recovered.pop(node.id, None)) is not None:
-            content.resume(recovered_file)
-        return content
+    def by_handle(self, handle: int) -> OpenFile:
+        """Return the open file of a request, and record that the kernel uses the handle.
 
-    # --- contents -------------------------------------------------------------------------------------------
-
-    def acquire(
-        self, node: Node, status: FileStatus | None = None, asked_s: float = NEVER, *, is_read: bool = False
-    ) -> tuple[Content, FileStatus, Revision]:
-        """Add a user to the content of a file; `release` removes it.
-
-        Return the content, the current status, and its revision, or `NO_REVISION` if the file has uncommitted changes.
-        A `status` that was valid at `asked_s` may save a request. `is_read`: the user will read, so the request also
-        locates the data.
-
-        Requests are made without the lock. The loop starts again if the file was opened, closed or committed meanwhile,
-        or if its content turns out to be stale.
+        Raise EBADF if there is none, and `QuotaExceeded` if a full quota has cancelled the rewrite through it.
         """
-        wants_reader = is_read
-        while True:
-            content = self._contents.get(node)
-            reader = None
-            if content is None and status is None:
-                asked_s = time.monotonic()
-                reader = self._open_reader(node) if wants_reader else None
-                status = self._statuses.fetch(node) if reader is None else reader.status
-            with self._lock:
-                if self._contents.get(node) is not content:  # opened or closed concurrently
-                    status = None
-                    continue
-                if content is None:
-                    assert status is not None, "fetched above"
-                    revision = revision_of(status)
-                    if not may_open_at(asked_s, revision, node):  # the status predates a change by this mount
-                        status = None
-                        wants_reader = False
-                        continue
-                    content = Content(self._services, node, status, asked_s, reader)
-                    self._contents[node] = content
-                    content.user_count = 1
-                    node.is_open = True
-                    return content, status, revision
-                content.user_count += 1
-            # The file was open already.
-            try:
-                status, revision = self._revalidate(content, is_read=is_read)
-                if not content.is_stale:
-                    return content, status, revision
-            except BaseException as error:
-                has_become_stale = content.is_stale and isinstance(error, errors.Conflict)
-                if not has_become_stale:
-                    self.release(content)
-                    raise
-            self.release(content)
-            content.await_commit()  # the thread that has made it stale holds the commit's lock until it is detached
-            status = None
+        file = self._files.get(handle)
+        if file is None:
+            raise os_error(errno.EBADF)
+        if file.refusal:
+            raise errors.QuotaExceeded(file.refusal)
+        if file.revision != NO_REVISION:  # the first use after an open that has dropped the pages
+            self.caches.confirm_pages(file)
+        return file
 
-    def _revalidate(self, content: Content, *, is_read: bool) -> tuple[FileStatus, Revision]:
-        """Fetch the status of an open file for a new user. Return it, and the result of `Content.update`."""
-        asked_s = time.monotonic()
-        status = content.refresh() if is_read else self._statuses.fetch(content.node)
-        is_behind = revision_of(status) > revision_of(content.status)
-        if (is_read or content.is_late) and is_behind and content.is_dirty:
-            # Another client has committed, but the dirty data may keep the content at the older revision, which the new
-            # user must not see. `is_late`: that data is left from a closed file whose commit has failed.
-            self.stop_caching(content.node)
-            if content.commit_quietly():
-                status = content.refresh()
-        return status, content.update(status, asked_s)
-
-    def _open_reader(self, node: Node) -> DfsFile:
-        asked_s = time.monotonic()
-        reader = self._client.open_range(node.path, range(0))
-        if reader.status.inode != node.inode:
-            raise errors.Conflict(f"the snapshot of {node.name!r} has been replaced")
-        self._nodes.cache(node, status_of(reader), asked_s)
-        return reader
-
-    def layout(self, node: Node) -> Layout | None:
-        """Return the extents of a file that is about to be emptied, or None if one request cannot provide them."""
-        asked_s = time.monotonic()
-        layout = self._client.layout(node.path)
-        if layout is not None:
-            self._nodes.cache(node, layout.status, asked_s)
-        return layout
-
-    def release(self, content: Content) -> None:
-        """Remove a user from a content. The last one commits it.
-
-        If that fails, the commit is retried in the background for as long as the file exists. The data is not dropped,
-        because the error of close(2) may have reached nobody, as at the exit of a process.
-        """
-        node = content.node
-        # False once a commit has failed here, or after the unmount, when `close` has already tried one.
-        may_commit = not self.background_commits.is_stopped
-        while True:
-            with self._lock:
-                if content.user_count > 1:
-                    content.user_count -= 1
-                    return
-                # `keep_for_retry` declines a mere truncation whose failure the program has been told of.
-                needs_commit = content.is_dirty and (may_commit or content.keep_for_retry())
-                if not needs_commit:
-                    content.user_count = 0
-                    if self._contents.get(node) is content:  # otherwise it is stale
-                        node.is_open = False
-                        node.is_uncached = False
-                        del self._contents[node]
-                    break
-                if not may_commit:  # the retries take the place of this user
-                    self._nodes.hold(node)
-                    self.background_commits.retrying.add(content)
-                    return
-            may_commit = content.commit_quietly()  # other handles may be opened and closed meanwhile
-        content.close()
-        if self.prefetcher is not None:
-            self.prefetcher.discard(node)
-
-    def _detach(self, node: Node) -> None:
-        """Leave a stale content to its handles, so that the next open starts from the restored file."""
-        with self._lock:
-            content = self._contents.get(node)
-            if content is None or not content.is_stale:  # its last handle was closed meanwhile
-                return
-            for handle, file in tuple(self._files.items()):
-                if file.content is content:
-                    flags = os.O_RDWR if file.is_writable else os.O_RDONLY
-                    self._replace_record(handle, file, HandleNote(node.id, flags, content.status, is_stale=True))
-                    file.revision = NO_REVISION
-            del self._contents[node]
-            node.is_open = False
-            node.is_uncached = False
-            node.cached_revision = NO_REVISION
-            node.kernel_revision = NO_REVISION
-            node.committed_revision = NO_REVISION
-        self._pages.drop(node)
+    def before_lock(self, handle: int, node: Node) -> None:
+        """Prepare for a lock request, after which the program must see what other clients have written."""
+        if (file := self._files.get(handle)) is not None:
+            self.caches.confirm_pages(file)
+        self.caches.stop_caching_attributes(node)
 
     def may_change(self, node: Node) -> bool:
         """Return whether the access key may set the attributes of a file, and change its stored bytes."""
@@ -327,191 +195,13 @@ class OpenFiles:
             is_append = offset is None or offset >= content.size
             self._grants.require(content.node, KeyRights.APPEND if is_append else KeyRights.WRITE)
 
-    # --- handles --------------------------------------------------------------------------------------------
-
-    def add_handle(self, opener: k.Header, content: Content, flags: int, draft: Draft, revision: Revision) -> int:
-        """Add a handle for a content that the caller has acquired, and return it. See `OpenFile.revision`."""
-        handle = self._handover.new_handle()
-        note = HandleNote(content.node.id, flags, content.status, writers=content.writers.ids)
-        slot = self._handover.save_handle(handle, opener.unique, note)
-        file = OpenFile(content, flags, slot, draft, revision)
-        file.opener_pid = opener.pid
-        self._files[handle] = file
-        return handle
-
-    def remove_handle(self, handle: int) -> OpenFile | None:
-        """Remove and return an open file, if it exists. The caller releases its content and drops its record."""
-        with self._lock:  # `_detach` must not record the handle again
-            file = self._files.pop(handle, None)
-            if file is None:
-                return None
-            content = file.content
-            # `described` keeps the file's S3 metadata while it is being written, so it ends with the last writer.
-            if content.described and (content.user_count == 1 or not self._writers(content)):
-                content.described = None
-            return file
-
-    def find(self, handle: int) -> OpenFile | None:
-        """Return an open file, or None if the handle is not one of a regular file."""
-        return self._files.get(handle)
-
-    def by_handle(self, handle: int) -> OpenFile:
-        """Return the open file of a request; raise EBADF if there is none."""
-        file = self._files.get(handle)
-        if file is None:
-            raise os_error(errno.EBADF)
-        if file.refusal:
-            raise errors.QuotaExceeded(file.refusal)
-        if file.revision != NO_REVISION:
-            self._confirm_pages(handle)
-        return file
-
-    def record_metadata(self, content: Content) -> None:
-        """Save the pending S3 metadata of a file in the records of its writers, where the next daemon finds it."""
-        with self._lock:
-            writers = self._writers(content)
-            if not writers:
-                content.described = None
-            for handle, file in writers.items():
-                flags = os.O_RDWR
-                if file.is_appending:
-                    flags |= os.O_APPEND
-                if file.is_direct:
-                    flags |= os.O_DIRECT
-                note = HandleNote(
-                    node=content.node.id,
-                    flags=flags,
-                    status=content.described or content.status,
-                    writers=content.writers.ids,
-                    is_stale=content.is_stale,
-                )
-                self._replace_record(handle, file, note)
-
-    def _fail_rewriters(self, node: Node, error: errors.DfsError) -> None:
-        """Make a file's writable handles fail, because a full quota has cancelled its rewrite.
-
-        The file keeps its old content, with which further writes at offsets would mix. Appending handles stay usable.
-        """
-        with self._lock:
-            content = self._contents[node]
-            for handle, file in self._writers(content).items():
-                if not file.is_appending:
-                    file.refusal = error.message
-                    self._replace_record(handle, file, HandleNote(node.id, os.O_RDWR, content.status, is_stale=True))
-
-    def _replace_record(self, handle: int, file: OpenFile, note: HandleNote) -> None:
-        assert self._lock.locked()
-        file.slot = self._handover.save_handle(handle, 0, note, file.slot)  # 0: its OPEN has been answered
-
-    def _writers(self, content: Content) -> dict[int, OpenFile]:
-        """Return the writable handles of a content. This visits all handles."""
-        files = tuple(self._files.items())
-        return {handle: file for handle, file in files if file.content is content and file.is_writable}
-
-    def _has_writers(self, node: Node) -> bool:
-        content = self._contents.get(node)
-        return content is not None and bool(self._writers(content))
-
-    def _is_writer_running(self, node: Node) -> bool:
-        """Return whether the last writer of a file still has it open, or its container is still running."""
-        content = self._contents.get(node)
-        if content is None:
-            return False
-        handle, session = content.last_writer
-        if not handle:  # this daemon has received no write
-            return bool(self._writers(content))
-        return handle in self._files or is_in_container(session)
-
-    # --- the kernel's caches --------------------------------------------------------------------------------
-
-    def begin_pages(self, content: Content, revision: Revision) -> bool:
-        """Start using the page cache for a file, and prefill it with inline data. Return whether it has `revision`."""
-        node = content.node
-        with self._lock:  # a concurrent open could write, and the prefill would then overwrite that in the cache
-            if node.has_pages:
-                return False
-            node.has_pages = True
-            if revision == NO_REVISION or revision != revision_of(content.status):
-                return False
-            node.cached_revision = revision
-            self.use_prefetched(content, may_wait=False)
-            if (data := content.inline_data(revision)) is not None:
-                with contextlib.suppress(OSError):  # the kernel is short of memory, and will send a READ
-                    self._notify(k.store(node.id, data))
-            return True
-
-    def use_prefetched(self, content: Content, *, may_wait: bool) -> None:
-        """With `nocto`, give a content the reader that was prefetched for it, if any."""
-        if self.prefetcher is not None and not content.is_located:
-            content.set_reader(self.prefetcher.reader(content.node, may_wait=may_wait))
-
-    def _confirm_pages(self, handle: int) -> None:
-        """Record that the kernel uses a handle, which proves that it has dropped the pages from before that open."""
-        file = self._files.get(handle)
-        if file is None or file.revision == NO_REVISION:
-            return
-        revision = file.revision
-        file.revision = NO_REVISION
-        if revision == revision_of(file.content.status):
-            file.node.cached_revision = revision
-
-    def stop_caching(self, node: Node) -> None:
-        """Make the kernel fetch the attributes of an open file on each use.
-
-        Invalidations cannot do that: one that arrives during a GETATTR makes the kernel discard the reply, and the read
-        then stops at the old size.
-        """
-        was_cached = node.may_be_cached()
-        node.is_uncached = True
-        if was_cached:
-            self._notify(k.invalidate_inode(node.id, with_pages=False))
-
-    # --- locks ----------------------------------------------------------------------------------------------
-
-    def before_lock(self, handle: int, node: Node) -> None:
-        """Prepare for a lock, after which the program must see what other clients have written."""
-        self._confirm_pages(handle)
-        self.stop_caching(node)
-
-    def has_failed_commits(self, scope: Scope) -> bool:
-        """Return whether the file of a lock is dirty, or the last commit of a file that depends on it has failed.
-
-        This method, `commit_inode` and `discard_dirty` implement `DirtyFiles` of dfs.mount.remote.fencing.
-        """
-        if any(commit.scope.overlaps(scope) for commit in tuple(self._services.failed)):
-            return True
-        content = self._content_of(scope.inode or 0)
-        return content is not None and content.is_dirty
-
-    def commit_inode(self, inode: int) -> None:
-        """Try to commit a file."""
-        if (content := self._content_of(inode)) is not None:
-            content.commit_quietly()
-
-    def _content_of(self, inode: int) -> Content | None:
-        node = self._nodes.by_number(inode)
-        return None if node is None else self._contents.get(node)
-
-    def discard_dirty(self, lost: list[Scope], is_protected: Protects, error: errors.DfsError) -> None:
-        """Discard the dirty data that may have been written under locks which the masters have given to another client.
-
-        `DelegatingHolder._discard` calls this, not when the loss is noticed, but once the programs have released the
-        lost locks: from `OrdinaryLocks.remove` at the last unlock of a file, or from `LockDelegate._start_over` when no
-        lock is left under the revoked delegations. Until then, the masters reject the commits that depend on the locks.
-        Afterwards they would accept such a commit, which could overwrite the next holder's data.
-
-        The data of a locked file is always discarded. That of another file which depends on a lock (`is_protected`) is
-        kept if the file was closed without an error, because no program could be told of the loss.
-        """
-        inodes = {scope.inode for scope in lost}
-        still_open = {file.content for file in tuple(self._files.values())}
-        for content in tuple(self._contents.values()):
-            if content.node.inode in inodes:
-                content.discard(error)
-                continue
-            is_reportable = content in still_open or content.is_failure_reported
-            if is_reportable and any(is_protected(scope, content.scope) for scope in lost):
-                content.discard(error)
+    def layout(self, node: Node) -> Layout | None:
+        """Return the extents of a file that is about to be emptied, or None if one request cannot provide them."""
+        asked_s = time.monotonic()
+        layout = self._client.layout(node.path)
+        if layout is not None:
+            self._nodes.cache(node, layout.status, asked_s)
+        return layout
 
     # --- committing all files -------------------------------------------------------------------------------
 
@@ -550,12 +240,16 @@ class OpenFiles:
                 content.commit_quietly()
 
         wait([self._background.submit(commit, content) for content in tuple(self._contents.values())])
+
+        # Close the remaining handles. A file that is still dirty is not committed again, but moves to `retrying`.
         self.background_commits.is_stopped = True
         for handle in tuple(self._files):
-            if (file := self._files.pop(handle, None)) is not None:
-                self.release(file.content)
+            if (file := self.handles.remove_after_unmount(handle)) is not None:
+                self.contents.release(file.content)
         self._pages.close()
         self._background.shutdown()
+
+        # Keep less: drop the data of deleted files, and retry the unsent copies (dfs.mount.commit.copies).
         for content in tuple(self.background_commits.retrying):
             if content.is_dirty and time.monotonic() < until_s:
                 self.background_commits.drop_if_deleted(content)

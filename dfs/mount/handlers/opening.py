@@ -5,8 +5,9 @@ status, and compares that with what the kernel has cached. If the kernel's name 
 open is refused, and the kernel retries it (dfs.mount.handlers.stale_retries). The reply says whether the kernel may
 keep its cached pages, and whether the new handle bypasses them.
 
-A *revision* identifies the committed bytes of a file. `OpenFiles.acquire` returns `NO_REVISION` for a file that has
-uncommitted changes on this mount. dfs.mount.handlers defines the other terms.
+A *revision* identifies the committed bytes of a file. `OpenContents.acquire` returns `NO_REVISION` for a file that has
+uncommitted changes on this mount. A revision includes the size. A *version*, in contrast, is an earlier content that
+the masters keep for users. dfs.mount.handlers defines the other terms.
 """
 
 import errno
@@ -200,7 +201,7 @@ class OpenRequests:
             flags &= ~os.O_TRUNC
         is_truncating = bool(flags & os.O_TRUNC)
 
-        # Acquire the content. A status that is already known saves a request.
+        # Step 1: acquire the content. A status that is already known saves a request.
         asked_s = time.monotonic()
         known = created
         layout = None
@@ -212,16 +213,20 @@ class OpenRequests:
         elif checks_name and is_read_only and not is_truncating:
             known = self._cached_status(header, node)
             checks_name = known is None  # with `nocto`, a cached status is trusted without any check
-        is_read = not is_write_only and layout is None
-        content, status, revision = self._files.acquire(node, known, asked_s, is_read=is_read)
+        reads_old_data = not is_write_only and layout is None  # with a layout, that data is about to be removed
+        content, status, revision = self._files.contents.acquire(node, known, asked_s, is_read=reads_old_data)
 
-        # The draft makes the masters keep the commits through this handle as one version of the file.
+        # Each change through this handle carries a secret from its draft, by which the masters keep them all as one
+        # version. `is_creator`: the handle writes the file from the start, so an fsync alone does not end the version.
         draft = Draft(is_creator=is_truncating or not status.size)
         try:
+            # Step 2: verify the size and the name that the kernel has cached.
             if checks_name:
                 if not (is_write_only or is_truncating):  # the cached size only limits reads of the existing data
                     self._require_size(header, node, revision, asked_s)
                 self._names.require_named(header, node, status)
+
+            # Step 3: apply the flags.
             self._record_open(header, content, flags, revision, is_created=created is not None)
             if open_flags & k.OPEN_KILL_SUIDGID:
                 self._changes.drop_privileges(header, node)
@@ -234,21 +239,22 @@ class OpenRequests:
             elif is_created_empty:
                 resizing.record_empty(content)
         except BaseException:
-            self._files.release(content)
+            self._files.contents.release(content)
             raise
 
+        # Step 4: add the handle.
         reply_flags = self._choose_caching(content, flags, status, revision)
         node.pages_s = asked_s
         if reply_flags & k.OPEN_DIRECT_IO:
             flags |= os.O_DIRECT
         # If the kernel drops its pages, they count as having `revision` only from the first use of the handle on.
         unconfirmed = NO_REVISION if reply_flags & k.OPEN_KEEP_CACHE else revision
-        handle = self._files.add_handle(header, content, flags, draft, unconfirmed)
+        handle = self._files.handles.add(header, content, flags, draft, unconfirmed)
         return k.opened(handle, reply_flags)
 
     def _cached_status(self, header: k.Header, node: Node) -> FileStatus | None:
         """With `nocto`, return a file's cached status if the page cache has that revision, or a prefetched one."""
-        prefetcher = self._files.prefetcher
+        prefetcher = self._files.prefetcher  # None without `nocto`
         if prefetcher is None or self._retries.is_retry(header):
             return None
         if (cached := self._nodes.cached(node)) is not None:
@@ -262,18 +268,18 @@ class OpenRequests:
 
     def _require_size(self, header: k.Header, node: Node, revision: Revision, asked_s: float) -> None:
         """Make the kernel look a file up again and retry the open, if the size that it has cached may be too small."""
-        was_cached = node.may_be_cached()
+        was_cached = node.may_be_cached()  # a refusal by `admit` makes this false
         if node.parent is None:  # it was reached by a file handle, and has no name to look up
             return
         _, size = revision
-        is_admitted = node.kernel_size.admit(
+        is_size_sufficient = node.kernel_size.admit(
             size,
             asked_s,
             is_disturbed=not self._nodes.freshness.is_undisturbed(asked_s - RACE_S, node),
             is_retry=self._retries.is_retry(header),
             has_thread_id=header.pid != 0,
         )
-        if is_admitted:
+        if is_size_sufficient:
             return
         if was_cached:
             self._notify(k.invalidate_inode(node.id, with_pages=False))
@@ -296,14 +302,14 @@ class OpenRequests:
         if flags & os.O_APPEND:
             content.is_appended = True
         if node.kernel_revision == NO_REVISION or revision not in (NO_REVISION, node.kernel_revision):
-            self._files.stop_caching(node)  # the kernel must fetch the size before it reads
+            self._files.caches.stop_caching_attributes(node)  # the kernel must fetch the size before it reads
         content.may_have_capability = not is_created  # a new file has no file capabilities for a write to remove
         content.is_created = is_created and is_writable
 
     def _choose_caching(self, content: Content, flags: int, status: FileStatus, revision: Revision) -> int:
         """Decide whether a new handle bypasses the page cache, and whether the kernel keeps the file's pages.
 
-        Record that in the node, and return the flags for the reply.
+        Record that in the node, and return the flags for the reply. dfs.mount.handlers.kernel_caches lists the cases.
         """
         node = content.node
         is_write_only = flags & os.O_ACCMODE == os.O_WRONLY
@@ -316,7 +322,8 @@ class OpenRequests:
         if is_write_only:
             if not is_direct:
                 node.has_pages = True
-        elif not node.has_pages and self._files.begin_pages(content, revision):  # no old pages; keep the prefilled ones
+        elif not node.has_pages and self._files.caches.begin_pages(content, revision):
+            # That call has set `has_pages`, and may have put a small file's data in the cache. No page is older.
             keeps_pages = True
 
         reply_flags = k.OPEN_DIRECT_IO if is_direct else 0

@@ -663,7 +663,7 @@ def test_no_write_overlaps_the_prefill_of_the_page_cache(
     there.put("given", b"abc")
     files, is_locked = here.filesystem._files, list[bool]()
     node = here.look("given")
-    monkeypatch.setattr(files, "_notify", lambda _notification: is_locked.append(files._lock.locked()))
+    monkeypatch.setattr(files.caches, "_notify", lambda _notification: is_locked.append(files._lock.locked()))
     here.open(node, os.O_RDONLY)
     assert is_locked == [True], "a writer needs this lock to open the file"
 

@@ -49,7 +49,9 @@ class FailedClose:
 
     def lose_lock(self):
         lost = Scope(self.other.stat(self.path).inode, Sessions())
-        self.server.filesystem._files.discard_dirty([lost], Scope.overlaps, errors.Fenced("the lock is lost"))
+        self.server.filesystem._files.locked_files.discard_dirty(
+            [lost], Scope.overlaps, errors.Fenced("the lock is lost")
+        )
 
     def lose_version(self):
         with self.monkeypatch.context() as patch:

@@ -161,7 +161,7 @@ def open_for_writing(world: World) -> None:
 
 
 def close(world: World) -> None:
-    """The last user releases the file, as `OpenFiles.release` does after its `commit`, or after an unmount."""
+    """The last user releases the file, as `OpenContents.release` does after its `commit`, or after an unmount."""
     _only_if(not world.is_sending)
     content = world.content
     was_writer = world.has_writer
