@@ -62,8 +62,8 @@ class NodeTable:
         self._nodes = {ROOT: self.root}  # by node ID
         self._by_inode: dict[int, Node] = {}  # the nodes outside the snapshots
         self._absent_count = 0  # long-lived negative dentries in all directories
-        # A counter that advances when a node loses a name, except in `drop_name`. While it is unchanged, `_make_alias`
-        # does not search a node's aliases for lost ones. A directory has no aliases, so its names need not be counted.
+        # A counter that advances when a node loses a name. While it is unchanged, `_make_alias` does not search a
+        # node's aliases for lost ones. A directory has no aliases, so its names need not be counted.
         self._lost_names = 0
         self._vacated: OrderedDict[tuple[int, str], bool] = OrderedDict()  # by directory ID and name, oldest first
         # No file that was created before this time skips the trash. A successor does not know which names were vacated,
@@ -319,6 +319,7 @@ class NodeTable:
         """Forget a name if it is recorded for this node. The kernel is about to revalidate the dentry."""
         with self._lock:
             if parent.children.get(name) is node:
+                self._lost_names += 1
                 del parent.children[name]
 
     # --- temporary files ------------------------------------------------------------------------------------

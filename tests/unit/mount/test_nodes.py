@@ -45,7 +45,10 @@ def test_the_aliases_after_a_new_name_are_the_other_current_names() -> None:
     for _ in range(500):
         name, inode = rng.choice("abcdefghijklmnop"), rng.choice([2, 2, 2, 2, 3, None])
         if inode is None:
-            nodes.entry_removed(nodes.root, name)
+            if name in nodes.root.children and rng.random() < 0.5:
+                nodes.drop_name(nodes.root, name, nodes.root.children[name])
+            else:
+                nodes.entry_removed(nodes.root, name)
             continue
         is_new = getattr(nodes.root.children.get(name), "inode", None) != inode
         node = nodes.refer(nodes.root, name, status(inode))
