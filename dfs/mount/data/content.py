@@ -70,8 +70,8 @@ class Content:
         self._located_s = time.monotonic()
         self.is_failure_reported = False  # a program got the error of a commit, and nothing was written since
         self.granted_size = 0  # up to which the file may grow without a check of its quotas
-        # Only dfs.mount.handlers sets these. `OpenFiles` guards `user_count`, and the others need no lock.
-        self.user_count = 0  # its handles and other users; `OpenFiles` closes it after the last one
+        # Only dfs.mount.handlers sets these. `OpenContents` guards `user_count`, and the others need no lock.
+        self.user_count = 0  # its handles and other users; `OpenContents` closes it after the last one
         self.last_writer = 0, UNKNOWN  # the handle and the session of the last write that this daemon has received
         self.is_writable = False  # it was opened for writing; a mapping can write after the close
         self.is_created = False  # the last open has created it for writing
