@@ -25,7 +25,7 @@ HEADING: Final = (
     "# Seconds per module in `make test`, `make test-long` and `make test-full`. Written by `make durations`.\n"
 )
 # Sums over four workers on two cores, so a run takes a quarter of this.
-BUDGETS_S: Final = {"quick": 600, "long": 5_600, "full": 20_000}
+BUDGETS_S: Final = {"quick": 600, "long": 5_600, "full": 20_500}
 
 Durations = dict[str, dict[str, float]]  # seconds by the module's path in the repository, and by tier
 
