@@ -35,7 +35,7 @@ class Changes(NamedTuple):
     @property
     def cut_policy(self) -> CutPolicy:
         """The policy for a cut, if the commit needs one."""
-        if self.history.emptied is not None:  # even after an error, because it removes no data of other clients
+        if self.history.old_layout is not None:  # even after an error, because it removes no data of other clients
             return CutPolicy.DELAYED
         return CutPolicy.CONDITIONAL if self.history.is_cut_refused else CutPolicy.FORCED
 
@@ -48,10 +48,10 @@ class Changes(NamedTuple):
     def has_delayed_truncation(self) -> bool:
         """Whether the changes begin with a delayed truncation.
 
-        The history records one as `emptied` if the file had data, and as `empty_revision` if it had none. The latter
+        The history records one as `old_layout` if the file had data, and as `empty_revision` if it had none. The latter
         cuts nothing, but the appends that other clients have made since must still move behind the new data.
         """
-        is_recorded = self.history.emptied is not None or self.history.empty_revision != 0
+        is_recorded = self.history.old_layout is not None or self.history.empty_revision != 0
         return is_recorded and not self.ranges.kept
 
 

@@ -123,7 +123,10 @@ class SaveState(Effect, frozen=True):
 
 
 class RefreshState(Effect, frozen=True):
-    """Do what `SaveState` does, if the file has a record already."""
+    """Do what `SaveState` does, if the file has a record already.
+
+    That is enough for a fact that matters only together with changes, because the first change saves the state anyway.
+    """
 
 
 class SaveRanges(Effect, frozen=True):

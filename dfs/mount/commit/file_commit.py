@@ -3,7 +3,7 @@
 A commit starts at close or fsync, after `COMMIT_AFTER_S`, or when a chunk or the memory limit is full. With
 close=async, a request may succeed by entering the write-back queue (dfs.mount.write_back).
 
-This module changes no buffer. It passes what happens to `report`, which enters the next state of
+This module does not change the buffered data. It passes what happens to `report`, which enters the next state of
 dfs.mount.commit.machine and performs the effects, such as freezing or dropping changes. `report` requires the lock of
 the layers. dfs.mount.commit defines the terms.
 """
@@ -87,6 +87,7 @@ class Commit:
         """Continue the commit of the previous daemon."""
         self.report(machine.Resumed(state_of(record, is_outdated=self.services.handover.is_outdated)))
         self.base.tail_serial = record.tail_serial
+        # The record has the time of a write, or else at least one that precedes the writes.
         self._pods.inherited_ns = (record.mtime_us or record.status.ctime_us) * 1000
 
     @property
@@ -128,15 +129,20 @@ class Commit:
             try:
                 return self._client.waits.repeat(self._attempt, access)
             except DfsError as error:
-                if "too_late" in error.details:  # a delayed truncation is older than the edits that the masters keep
-                    if self._relax_truncation():
-                        return self.run(access)
-                    self._become_stale()
-                elif isinstance(error, GONE) or self.base.is_rejected:  # the base may be lost
-                    with suppress(DfsError):  # the next attempt checks again
-                        self.check_lost()
-                    self.require_usable()  # if the base is lost, report that instead
-                raise
+                if not _is_truncation_too_old(error):
+                    self._raise_if_lost(error)
+                    raise
+                if not self._relax_truncation():
+                    self._become_stale()  # the changes cannot be applied without a guess
+                    raise
+                return self.run(access)  # a truncation is relaxed only once
+
+    def _raise_if_lost(self, error: DfsError) -> None:
+        """If a lost base is the cause of an error, become stale and raise that instead."""
+        if isinstance(error, GONE) or self.base.is_rejected:
+            with suppress(DfsError):  # the next attempt checks again
+                self.check_lost()
+            self.require_usable()
 
     def run_quietly(self, work: Callable[[], None] | None = None) -> bool:
         """Commit, or do only `work`, and return whether that succeeded. After a failure the file stays dirty."""
@@ -175,9 +181,9 @@ class Commit:
             with self._preparing():
                 has_successor = self._pods.has_successor()
             if has_successor:
-                self._pods.save_and_drop()
+                self._pods.save_and_drop()  # what another pod has written here meanwhile is committed below
         if self.state.is_outdated and not self._confirm_saved_state():  # another daemon may have committed them
-            self._become_stale()
+            self._become_stale()  # the changes are in a copy, which is reported, so nothing is left to fail
             return False
         if self.state.is_over_quota:
             self._check_room()
@@ -339,6 +345,11 @@ class Commit:
         with self.lock, self.layers.lock:
             if self.layers.is_dirty:
                 self.report(machine.Discarded(error=error, has_writers=self.services.has_writers(self.node)))
+
+
+def _is_truncation_too_old(error: DfsError) -> bool:
+    """Return whether the masters no longer have the edits with which they would merge a delayed truncation."""
+    return "too_late" in error.details
 
 
 def send_attributes(client: MountClient, nodes: Nodes, node: Node, new: NewAttributes, revision: int = 0) -> FileStatus:

@@ -24,17 +24,17 @@ def record_of(state: State, layers: Layers, *, writers: tuple[int, ...], tail_se
         tail_serial=tail_serial,
         is_late=state.phase is Phase.LATE,
         has_failed=state.phase is Phase.FAILED and layers.has_ranges,
-        own_version=state.own_revision,
+        own_version=state.rewrite_revision,
         uncertain=state.uncertain_append,
         clears_set_ids=state.clears_set_ids,
         tried_size=history.tried_size,
-        emptied=history.emptied,
+        emptied=history.old_layout,
         is_cut_refused=history.is_cut_refused,
         is_guarded=history.is_guarded,
         empty_version=history.empty_revision,
         is_uncertain=history.is_uncertain,
         is_overtaken=history.is_overtaken,
-        truncated=history.truncated,
+        truncated=history.stored_truncation,
     )
 
 
@@ -45,18 +45,18 @@ def state_of(record: FileState, *, is_outdated: bool) -> State:
     """
     history = History(
         tried_size=record.tried_size,
-        emptied=record.emptied,
+        old_layout=record.emptied,
         is_cut_refused=record.is_cut_refused,
         is_guarded=record.is_guarded,
         empty_revision=record.empty_version,
         is_uncertain=record.is_uncertain,
         is_overtaken=record.is_overtaken,
-        truncated=record.truncated,
+        stored_truncation=record.truncated,
     )
     return State(
         phase=_phase_of(record),
         history=history,
-        own_revision=record.own_version,
+        rewrite_revision=record.own_version,
         uncertain_append=record.uncertain,
         clears_set_ids=record.clears_set_ids,
         is_outdated=is_outdated,

@@ -29,15 +29,15 @@ class History(NamedTuple):
 
     # --- a delayed truncation -------------------------------------------------------------------------------
     # Its commit removes what the file held when the program emptied it. What other clients have appended since is kept,
-    # and moves behind the new data. `emptied` or `empty_revision` tells the masters where "since" begins.
+    # and moves behind the new data. `old_layout` or `empty_revision` tells the masters where "since" begins.
 
     # The file had data: this revision, with its extents.
-    emptied: Layout | None = None
+    old_layout: Layout | None = None
     # The file had no data left to remove: the number of that empty revision.
     empty_revision: int = 0
     # The truncation was committed alone, and has kept appends of others: its result. It is then committed once more
     # with the new data, to move them. The extents are those of the appends if this mount had to copy them; else none.
-    truncated: Layout | None = None
+    stored_truncation: Layout | None = None
     # The masters can no longer tell old bytes from new ones, and no writer is left to get an error. The truncation then
     # removes the old extents. Old bytes survive it if another client has stored them again, in a new extent.
     may_keep_old: bool = False

@@ -60,7 +60,7 @@ class Performer:
         self.scope = scope
         self.journal = services.handover.file(node.id, self._record)
         is_new = node.created_s is not None and not layers.base.size  # this mount has created it, so a rewrite begins
-        self.state = State(own_revision=layers.base.version if is_new else 0)
+        self.state = State(rewrite_revision=layers.base.version if is_new else 0)
         self.losses: tuple[DfsError, ...] = ()  # see `effects.ReportLoss`
 
     def _record(self) -> FileState:

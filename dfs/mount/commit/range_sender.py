@@ -65,7 +65,9 @@ class RangeSender:
         )
         with layers.lock:
             self._performer.report(stored)
-            is_adopted = self._performer.state.history.truncated is None  # see `RangesStored._must_repeat_truncation`
+            is_adopted = (
+                self._performer.state.history.stored_truncation is None
+            )  # see `RangesStored._must_repeat_truncation`
         if is_adopted:
             self._services.nodes.cache_change(self._node, done.status, asked_s)
         if access is not None:

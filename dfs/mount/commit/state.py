@@ -30,9 +30,9 @@ class State(msgspec.Struct, frozen=True, kw_only=True):
     history: History = NO_HISTORY
     # If the present writers have created or emptied the file: the last revision that they have made since. While that
     # is the base, the whole content is theirs. Otherwise 0.
-    own_revision: int = 0
+    rewrite_revision: int = 0
     # The latest revision of another client that is known not to conflict with the failed changes.
-    mergeable: Revision = NO_REVISION
+    mergeable_revision: Revision = NO_REVISION
     # If an append may have been stored, and its call cannot be replayed: the revision before it.
     uncertain_append: Revision | None = None
     # The factor by which background commits are delayed while the cluster refuses them.

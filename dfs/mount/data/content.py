@@ -514,7 +514,7 @@ class Content:
         with self._lock:
             state = self._commit.state
             # `WritersGone` affects only a failed commit or a rewrite. Test that first: `has_writers` is slow.
-            may_matter = state.phase is Phase.FAILED or bool(state.own_revision)
+            may_matter = state.phase is Phase.FAILED or bool(state.rewrite_revision)
             if may_matter and not self.services.has_writers(self.node):
                 self._commit.report(machine.WritersGone())
 

@@ -134,7 +134,7 @@ class AttributeRequests:
             node.atime_ns = time.time_ns() if valid & k.SET_ATIME_NOW else wanted.atime_ns
         # The kernel always adopts the size in this reply, which replaces the daemon's record of the kernel's size.
         # The reply can also overwrite the size that a concurrent lock sets, so the SETATTR counts as running until
-        # `end_change` (dfs.mount.cache.kernel_size).
+        # `end_change` (dfs.mount.cache.size_bounds).
         node.kernel_size.begin_setattr(header.pid)
         with node.kernel_size.replacing():
             return (self._statuses.attributes_reply(node),)

@@ -48,8 +48,8 @@ class WritersGone(Event, frozen=True):
     def apply(self, state: State, layers: Layers) -> Step:
         if state.phase is Phase.FAILED:
             return Closed().apply(state, layers)
-        if state.own_revision and not layers.has_ranges:  # their rewrite is complete
-            return Step(replace(state, own_revision=0), (effects.RefreshState(),))
+        if state.rewrite_revision and not layers.has_ranges:  # their rewrite is complete
+            return Step(replace(state, rewrite_revision=0), (effects.RefreshState(),))
         return Step(state)
 
 

@@ -34,7 +34,7 @@ class ConflictRuledOut(Event, frozen=True):
     revision: Revision
 
     def apply(self, state: State, _layers: Layers) -> Step:
-        return Step(replace(state, mergeable=max(state.mergeable, self.revision)))
+        return Step(replace(state, mergeable_revision=max(state.mergeable_revision, self.revision)))
 
 
 class MergeFailed(Event, frozen=True):

@@ -48,7 +48,7 @@ class RangesStored(Event, frozen=True, kw_only=True):
         status = self.done.status
         reports = self._reports(state)
         if isinstance(self.last_call, m.CommitFile) and self._must_repeat_truncation(state, layers):
-            state = with_history(state, truncated=layout_after(self.last_call, status))
+            state = with_history(state, stored_truncation=layout_after(self.last_call, status))
             return Step(state, (*reports, effects.SaveState(), effects.ThawRanges(), effects.AbortCommit()))
 
         # The located extents are still of use only if no byte of the base was cut, and no attempt has changed them.
@@ -62,7 +62,7 @@ class RangesStored(Event, frozen=True, kw_only=True):
         is_own = not has_met_others and rules.is_rewrite(state, layers)
         state = replace(
             state,
-            own_revision=status.version if is_own else 0,
+            rewrite_revision=status.version if is_own else 0,
             history=NO_HISTORY if status.size else History(empty_revision=status.version),
         )
         success = succeeded(state, layers)
@@ -135,8 +135,8 @@ class PartStored(Event, frozen=True, kw_only=True):
 
     def apply(self, state: State, layers: Layers) -> Step:
         adopt = effects.AdoptPart(status=self.status, has_truncation=rules.is_cut(state, layers))
-        state = replace(state, own_revision=self.status.version if rules.is_rewrite(state, layers) else 0)
+        state = replace(state, rewrite_revision=self.status.version if rules.is_rewrite(state, layers) else 0)
         state = with_history(
-            state, emptied=None, truncated=None, is_cut_refused=False, is_uncertain=not self.is_certain
+            state, old_layout=None, stored_truncation=None, is_cut_refused=False, is_uncertain=not self.is_certain
         )
         return Step(with_base(state, self.status), (adopt,))

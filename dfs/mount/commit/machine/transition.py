@@ -1,8 +1,6 @@
 """What an event is, and the parts that the transitions of several events share. Pure.
 
-A transition that changes what the next daemon must know (dfs.mount.commit.handover_record) also orders its recording.
-`SaveState` does so in any case. `RefreshState` does so only if the file has a record already, which is enough for a
-fact that matters only together with changes, because the first change records the state anyway.
+dfs.mount.commit defines the terms, and the fields of the history.
 """
 
 from typing import Any, Final
@@ -59,7 +57,7 @@ def _is_refusal(error: BaseException) -> bool:
 
 
 def succeeded(state: State, layers: Layers) -> Step:
-    """Forget the earlier failures."""
+    """Forget the earlier failures. That includes showing the mtime that was hidden while the data was not stored."""
     if state.needs_retry:
         state = replace(with_history(state, is_guarded=False), phase=Phase.NORMAL)
     state = replace(state, backoff=1, is_over_quota=False)
@@ -73,16 +71,19 @@ def dropped(state: State, layers: Layers, *, before: tuple[Effect, ...] = (), af
 
 
 def with_base(state: State, base: FileStatus) -> State:
-    """Let later writes replace the data that a new base shows, instead of moving it."""
+    """Return the state for a new base. If that has data, the file no longer counts as empty.
+
+    Programs can now read those bytes at their offsets, so a later commit must not move them behind its own data.
+    """
     if state.history.empty_revision and base.size:
         return with_history(state, empty_revision=0)
     return state
 
 
 def continuing_rewrite(state: State, layers: Layers, status: FileStatus) -> State:
-    """Count a successor of the base as a part of the rewrite, if the base is one."""
-    if state.own_revision == layers.base.version:
-        return replace(state, own_revision=status.version)
+    """If a rewrite has made the base, let it go on from `status`, the revision that replaces the base."""
+    if state.rewrite_revision == layers.base.version:
+        return replace(state, rewrite_revision=status.version)
     return state
 
 

@@ -6,7 +6,7 @@ A truncation to size 0 is delayed until the data that follows it. If another cli
 keep those bytes, behind the new data. So the state remembers the revision at which the file was emptied:
 
 1. `TruncatingBehindCommit`, only if the truncation had to try to finish an earlier commit first.
-2. `TruncationDelayed`: if the file has data, its revision becomes `history.emptied`.
+2. `TruncationDelayed`: if the file has data, its revision becomes `history.old_layout`.
 3. `Emptied`: if the file had none, or the truncation is committed by now, the base becomes `history.empty_revision`.
 """
 
@@ -32,7 +32,7 @@ class TruncationDelayed(Event, frozen=True):
         status = self.layout.status
         history = History(is_guarded=state.history.is_guarded)
         if status.size:
-            history = history._replace(tried_size=state.history.tried_size, emptied=self.layout)
+            history = history._replace(tried_size=state.history.tried_size, old_layout=self.layout)
         phase = Phase.FAILED if state.phase is Phase.LATE else state.phase
         restart: tuple[Effect, ...] = (effects.RestartFrom(status), effects.RefreshState())
         if layers.dirty.is_dirty:
@@ -46,7 +46,7 @@ class TruncatingBehindCommit(Event, frozen=True):
     layout: Layout
 
     def apply(self, state: State, layers: Layers) -> Step:
-        is_delayed = state.history.emptied is not None or bool(state.history.empty_revision)
+        is_delayed = state.history.old_layout is not None or bool(state.history.empty_revision)
         if layers.frozen is None or not is_delayed:
             return Step(state)
         # `RangesStored` compares this with the result of that commit.
@@ -61,7 +61,7 @@ class Emptied(Event, frozen=True):
             return Step(state)
         revision = layers.base.version
         history = state.history._replace(empty_revision=revision)
-        return Step(replace(state, history=history, own_revision=revision), (effects.SaveState(),))
+        return Step(replace(state, history=history, rewrite_revision=revision), (effects.SaveState(),))
 
 
 class TruncationDue(Event, frozen=True):
@@ -91,7 +91,7 @@ class TruncationFailed(Event, frozen=True, kw_only=True):
     @staticmethod
     def _undo(state: State, layers: Layers, saved: Savepoint) -> Step:
         history = saved.state.history._replace(is_guarded=state.history.is_guarded)
-        result = Step(replace(state, history=history, own_revision=saved.state.own_revision))
+        result = Step(replace(state, history=history, rewrite_revision=saved.state.rewrite_revision))
         stays_dirty = saved.ranges.is_dirty or saved.new != NOTHING_NEW or bool(layers.appended.data)
         if not stays_dirty:
             result = succeeded(result.state, layers)

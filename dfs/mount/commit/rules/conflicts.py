@@ -15,16 +15,18 @@ from dfs.net.parts import FileStatus
 
 def is_rewrite(state: State, layers: Layers) -> bool:
     """Return whether the oldest uncommitted ranges, together with earlier commits, write the whole content."""
-    if state.history.truncated is not None:  # set only if the truncation has left appends of other clients in the file
+    if (
+        state.history.stored_truncation is not None
+    ):  # set only if the truncation has left appends of other clients in the file
         return False
     ranges = layers.oldest_ranges
     if ranges.is_whole:  # they write every byte
         return True
-    if not ranges.kept and state.history.emptied is not None:  # they empty the file, and leave holes
+    if not ranges.kept and state.history.old_layout is not None:  # they empty the file, and leave holes
         return True
-    # Otherwise these writers must have made the whole base (`own_revision`), as before the second chunk of a large
+    # Otherwise these writers must have made the whole base (`rewrite_revision`), as before the second chunk of a large
     # file.
-    return state.own_revision == layers.base.version and not layers.appended.data
+    return state.rewrite_revision == layers.base.version and not layers.appended.data
 
 
 def yielding(state: State, layers: Layers, *, is_orphaned: bool) -> Yielding | None:
@@ -39,7 +41,9 @@ def yielding(state: State, layers: Layers, *, is_orphaned: bool) -> Yielding | N
     history = state.history
     ranges = layers.oldest_ranges
     is_partial = ranges.is_dirty and ranges.kept > 0 and ranges.written < ranges.size  # some of the base shows through
-    own = None if history.truncated is None else history.truncated.status  # a later revision, but this mount's
+    own = (
+        None if history.stored_truncation is None else history.stored_truncation.status
+    )  # a later revision, but this mount's
 
     if is_orphaned:  # the user may have repeated the work elsewhere, also in a revision that is the base by now
         return Yielding(is_overtaken=history.is_overtaken, is_partial=is_partial, own=own)
@@ -55,9 +59,9 @@ def yielding(state: State, layers: Layers, *, is_orphaned: bool) -> Yielding | N
 def yields_to(state: State, later: FileStatus, yields: Yielding | None) -> bool:
     """Return whether a later revision may supersede the changes.
 
-    It does not if its edits were checked, and have left the changed bytes alone (`state.mergeable`).
+    It does not if its edits were checked, and have left the changed bytes alone (`state.mergeable_revision`).
     """
-    return yields is not None and revision_of(later) > state.mergeable
+    return yields is not None and revision_of(later) > state.mergeable_revision
 
 
 def is_superseded(state: State, layers: Layers, yields: Yielding | None) -> bool:

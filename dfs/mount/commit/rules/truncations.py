@@ -1,8 +1,11 @@
 """When a truncation is committed, delayed, undone or cancelled. Pure.
 
-A *cut* is a truncation that removes stored bytes. If a file of 100 stored bytes is truncated to 40 and then extended to
-70, its dirty ranges have `kept` 40, `min_size` 40 and `size` 70. dfs.mount.data.resizing asks most of these questions.
-The package's docstring introduces the arguments.
+A *cut* is a truncation that removes stored bytes. Dirty ranges record `kept`, how much of the base is left, and
+`min_size`, the smallest size to which they were truncated. If a file of 100 stored bytes is extended to 300 and then
+truncated to 200, `kept` is 100 and `min_size` 200.
+
+dfs.mount.data.resizing asks most of these questions. The package's docstring introduces the arguments, and
+dfs.mount.commit explains the fields of the history with an example.
 """
 
 from dfs.mount.buffers.layers import Layers
@@ -15,7 +18,7 @@ def is_cut(state: State, layers: Layers) -> bool:
     """Return whether the uncommitted changes already include a cut."""
     removes_base = layers.dirty.kept < layers.base.size
     removes_attempt = layers.dirty.min_size < state.history.tried_size  # bytes that a failed commit may have stored
-    is_delayed = state.history.emptied is not None
+    is_delayed = state.history.old_layout is not None
     return removes_base or removes_attempt or is_delayed
 
 
@@ -31,8 +34,8 @@ def may_delay_truncation(state: State, layers: Layers, layout: Layout) -> bool:
     """
     if layers.is_in_flight or layers.appended.data:
         return False
-    truncated = state.history.truncated
-    latest = layers.base if truncated is None else truncated.status
+    stored = state.history.stored_truncation  # this mount's own revision, which is later than the base
+    latest = layers.base if stored is None else stored.status
     return revision_of(layout.status) >= revision_of(latest)
 
 
@@ -40,17 +43,17 @@ def removes_stored_bytes(state: State, layers: Layers, size: int) -> bool:
     """Return whether a new truncation to `size` is a cut, which must be committed before its call returns."""
     if size < layers.dirty.kept:
         return True
-    if state.history.emptied is not None:  # the earlier cut is delayed on purpose
+    if state.history.old_layout is not None:  # the earlier cut is delayed on purpose
         return False
     # The program repeats a cut whose commit has failed, such as from 100 to 40 bytes. It must not now get a success.
-    kept = layers.oldest_ranges.kept
+    kept = layers.oldest_ranges.kept  # that cut may still be frozen
     return kept < layers.base.size and size <= kept
 
 
 def extends_late_changes(state: State, layers: Layers, size: int) -> bool:
     """Return whether a truncation adds to late changes as a write does, so that they are no longer late.
 
-    Changes that are in flight, or have depended on a lock, stay late.
+    Only an extension adds anything. Changes that are in flight, or have depended on a lock, stay late.
     """
     if state.phase is not Phase.LATE or layers.is_in_flight or state.history.is_guarded:
         return False
@@ -81,7 +84,8 @@ def is_only_data_left(state: State, layers: Layers) -> bool:
 def may_truncate_inexactly(state: State, layers: Layers) -> bool:
     """Return whether a delayed truncation that the masters can no longer merge may be retried with `may_keep_old`.
 
-    That is tried once, and only if no data follows, which the surviving old bytes would be mixed with.
+    The caller has just had that refusal. It is tried once, and only if no data follows, which the surviving old bytes
+    would be mixed with.
     """
     return not layers.size and not state.history.may_keep_old
 
@@ -92,4 +96,4 @@ def may_cancel_rewrite(state: State, layers: Layers) -> bool:
     If a quota then refuses a write, the rewrite is dropped, so that the old content stays.
     """
     may_be_stored = layers.is_in_flight or state.history.is_uncertain
-    return state.history.emptied is not None and state.phase is not Phase.LATE and not may_be_stored
+    return state.history.old_layout is not None and state.phase is not Phase.LATE and not may_be_stored

@@ -10,6 +10,9 @@ If they no longer have the edits, the result depends on the file:
   removes the old bytes that it can identify.
 - In any other case the commit fails, and the file must be opened again. A wrong guess would keep old bytes or
   overwrite an append.
+
+`by_extents` also takes over if the cluster did not yet record edits when the file was emptied, or if an append-only key
+may not ask for the merge. dfs.mount.commit explains the fields of the history with an example.
 """
 
 from dfs import errors
@@ -25,10 +28,11 @@ def commit_truncation(core: Core, contested: ContestedTruncation, steps: Steps, 
     truncation = TruncationByEdits(core, contested, steps)
     if earlier.replayed:
         # That attempt committed the truncation before its writes. A repeat would take them for another client's data.
+        # The remaining writes go to their offsets, so whatever another client has there is saved in the trash first.
         truncation.save_overwritten(earlier.replayed)
         return earlier
     now = steps.refresh()
-    truncated = contested.history.truncated
+    truncated = contested.history.stored_truncation
     if truncated is not None and truncated.extents:
         # `by_extents` has committed it before, and stored the appends of others again. The masters saw a replacement of
         # the whole content, so their edits no longer identify those appends.
@@ -42,14 +46,14 @@ class TruncationByEdits(TruncationByExtents):
     def commit(self, now: FileStatus) -> Truncated:
         """Ask the masters to merge. Each handler below that does not raise falls back to the base class."""
         history = self._contested.history
-        # `emptied` is set if the file had old bytes, and only `empty_revision` if it had none.
-        emptied_revision = history.emptied.status.version if history.emptied else history.empty_revision
+        # `old_layout` is set if the file had old bytes, and only `empty_revision` if it had none.
+        emptied_revision = history.old_layout.status.version if history.old_layout else history.empty_revision
         try:
             status = self._steps.merge(now, emptied_revision)
         except errors.Unsupported:
             pass  # the file was emptied before the cluster was upgraded to record edits
         except errors.AccessDenied:
-            if history.emptied:  # without old bytes to remove, an append-only key may still write beyond the end
+            if history.old_layout:  # without old bytes to remove, an append-only key may still write beyond the end
                 raise
         except errors.Conflict as error:
             if "too_late" not in error.details:  # the detail means that the masters lack the edits

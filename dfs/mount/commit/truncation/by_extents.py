@@ -1,14 +1,14 @@
 """Commits a contested truncation, a delayed one of a file that another client has changed, by comparing extents.
 
 The commit must remove the *old* bytes, which the file had when the program emptied it, and keep the other client's. The
-mount recorded the file's extents at that time (`history.emptied`). `extent_comparison` compares them with the current
-ones, and returns `Replace` if others have only appended, or else `Erase`. The *parts* are the data that the program has
-written since. `Replace` commits them too; after `Erase`, the caller writes them.
+mount recorded the file's extents at that time (`history.old_layout`). `extent_comparison` compares them with the
+current ones, and returns `Replace` if others have only appended, or else `Erase`. The *parts* are the data that the
+program has written since. `Replace` commits them too; after `Erase`, the caller writes them.
 
 This is the fallback for when the masters cannot merge the truncation themselves. `by_edits` calls its methods:
 
 1. A program empties a file that holds `old`, and another client appends `log`.
-2. The mount commits before the program has written. `commit` leaves `log`, which becomes `history.truncated`.
+2. The mount commits before the program has written. `commit` leaves `log`, which becomes `history.stored_truncation`.
 3. The program writes `new`. In the next commit, `repeat` leaves `newlog`.
 
 Usually the data is there at step 2, and `commit` leaves `newlog` at once. If appends cannot be moved out of the way,
@@ -40,8 +40,8 @@ class TruncationByExtents:
         self._core = core
         self._contested = contested
         self._steps = steps
-        is_committed = contested.history.truncated is not None  # by an earlier commit, ahead of the data
-        self._old = None if is_committed else contested.history.emptied  # the bytes that are still to be removed
+        is_committed = contested.history.stored_truncation is not None  # by an earlier commit, ahead of the data
+        self._old = None if is_committed else contested.history.old_layout  # the bytes that are still to be removed
 
     def commit(self, now: FileStatus) -> Truncated:
         """Remove the old bytes from a file whose current status is `now`.

@@ -165,14 +165,14 @@ class Cluster:
         base = self._starting_revision(changes)
         is_behind = base.version != self.revision
         is_cut = ranges.kept < base.size
-        is_forced = is_cut and history.emptied is None and not history.is_cut_refused
+        is_forced = is_cut and history.old_layout is None and not history.is_cut_refused
         is_forced_replacement = is_forced and not ranges.kept
         if not is_forced_replacement and self._is_superseded(changes):
             self.calls.unanswered = None
             return Committed(self.status, is_alone=False, is_superseded=True)
 
         is_truncated = is_forced or not is_behind
-        has_emptied = not ranges.kept and (history.emptied is not None or history.empty_revision != 0)
+        has_emptied = not ranges.kept and (history.old_layout is not None or history.empty_revision != 0)
         faults = list(_CALL_FAULTS)
         if is_truncated:
             content = _with_ranges(self.content[: ranges.kept] if is_cut else self.content, ranges)
@@ -217,7 +217,7 @@ class Cluster:
         history = changes.history
         if not history.is_uncertain or history.tried_size <= changes.ranges.min_size:
             return changes.base
-        requires_unchanged_file = history.is_cut_refused and history.emptied is None
+        requires_unchanged_file = history.is_cut_refused and history.old_layout is None
         if requires_unchanged_file or len(self.content) > history.tried_size:
             return changes.base
         return self.status
@@ -235,7 +235,7 @@ class Cluster:
 
     def _merged_with_appends(self, changes: Changes) -> bytes:
         """Return the data of a rewrite, followed by what was appended since its truncation, as far as that fits."""
-        emptied = changes.history.emptied
+        emptied = changes.history.old_layout
         removed_size = 0 if emptied is None else emptied.status.size
         data = _with_ranges(b"", changes.ranges)
         appended_size = len(self.content) - removed_size

@@ -125,12 +125,13 @@ def rename_bytes(owed: tuple[Owed, ...]) -> tuple[tuple[Owed, ...], bytes]:
 def essential(state: State, base: FileStatus) -> State:
     """Reset the fields that no later decision of the machine can depend on.
 
-    The base never returns to an earlier revision, so a past `own_revision` or `mergeable` is as good as none.
+    The base never returns to an earlier revision, so a past `rewrite_revision` or `mergeable_revision` is as good as
+    none.
     """
     return replace(
         state,
-        own_revision=state.own_revision if state.own_revision >= base.version else 0,
-        mergeable=state.mergeable if state.mergeable > revision_of(base) else NO_REVISION,
+        rewrite_revision=state.rewrite_revision if state.rewrite_revision >= base.version else 0,
+        mergeable_revision=state.mergeable_revision if state.mergeable_revision > revision_of(base) else NO_REVISION,
         backoff=1,
         has_started=False,
     )
@@ -177,10 +178,12 @@ def _revisions(snapshot: Snapshot) -> Iterator[int]:
 
 def _revisions_in(state: State) -> list[int]:
     history = state.history
-    mergeable, _ = state.mergeable
+    mergeable, _ = state.mergeable_revision
     uncertain, _ = state.uncertain_append or NO_REVISION
-    layouts = [layout.status.version for layout in (history.emptied, history.truncated) if layout is not None]
-    return [state.own_revision, history.empty_revision, mergeable, uncertain, *layouts]
+    layouts = [
+        layout.status.version for layout in (history.old_layout, history.stored_truncation) if layout is not None
+    ]
+    return [state.rewrite_revision, history.empty_revision, mergeable, uncertain, *layouts]
 
 
 class _Ranks(dict[int, int]):
@@ -195,15 +198,15 @@ class _Ranks(dict[int, int]):
     def state(self, state: State) -> State:
         history = state.history
         history = history._replace(
-            emptied=self._layout(history.emptied),
-            truncated=self._layout(history.truncated),
+            old_layout=self._layout(history.old_layout),
+            stored_truncation=self._layout(history.stored_truncation),
             empty_revision=self[history.empty_revision],
         )
         return replace(
             state,
             history=history,
-            own_revision=self[state.own_revision],
-            mergeable=self._revision(state.mergeable),
+            rewrite_revision=self[state.rewrite_revision],
+            mergeable_revision=self._revision(state.mergeable_revision),
             uncertain_append=None if state.uncertain_append is None else self._revision(state.uncertain_append),
         )
 
