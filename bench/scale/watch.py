@@ -49,7 +49,7 @@ def show_delays(name: str, change: Callable[[], object], lines: IO[bytes], count
 
 def show_load(name: str, pid: int, work: Callable[[int], None], duration_s: float) -> None:
     count, begun_s, begun_cpu_s = 0, time.monotonic(), cpu_s(pid)
-    while time.monotonic() - begun_s < duration_s:
+    while not count or time.monotonic() - begun_s < duration_s:
         work(count := count + 1)
     share = (cpu_s(pid) - begun_cpu_s) / (time.monotonic() - begun_s)
     print(f"{name}: {share:.2%} of one core, RSS {memory_mib(pid, 'Rss'):.0f} MiB")

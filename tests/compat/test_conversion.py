@@ -13,6 +13,7 @@ import pytest
 
 from dfs.client import ClusterAccess, DfsClient
 from dfs.config import load_config
+from dfs.errors import ConnectionFailed
 from dfs.master.admin.export import export_lines
 from dfs.master.raft_state import MasterState
 from dfs.net import messages as m
@@ -75,6 +76,15 @@ def test_journal_of_every_old_format_is_converted_whole(archive: Path, tmp_path:
     check_converted(asyncio.run(convert()), contents(state))
 
 
+def serves(client: DfsClient) -> bool:
+    """A client gives up early if no master listens, and a busy machine starts them slowly."""
+    try:
+        client.stat("/sizes/size-300K")
+    except ConnectionFailed:
+        return False
+    return True
+
+
 def crash_and_recover(cluster_ini: Path, phase: str, calls: int, *, kills_all: bool) -> dict[str, Any]:
     """Let the leader die at a point of its conversion, and restart it. Return its report once the masters serve."""
     place = cluster_ini.parent
@@ -85,7 +95,7 @@ def crash_and_recover(cluster_ini: Path, phase: str, calls: int, *, kills_all: b
         masters.kill([*masters.processes] if kills_all else masters.died())
         masters.start_stopped()
         with DfsClient(ClusterAccess.from_config(load_config(cluster_ini)), timeout_s=WAIT_S) as client:
-            client.stat("/sizes/size-300K")
+            wait_until(lambda: serves(client), WAIT_S, "the restarted masters serve")
     return json.loads((place / REPORT).read_text())
 
 

@@ -247,6 +247,8 @@ def test_a_file_that_a_running_pod_has_changed_gets_nothing_of_a_departed_one(
     if has_peer:
         volume.start(first, "peer")
     volume.refuse(volume.start(first, "old"))
+    # A mount that keeps running takes no lock for its commits, so it could be paused in those that follow the close.
+    wait_until(lambda: first.log_of("mounts").count("mount_commit_failed") >= 2, WAIT_S, "both files are released")
     volume.leave(first, "old", is_last=not has_peer)
     with volume.expanded_behind(first):
         assert append(standby, "log", "3")
