@@ -24,10 +24,9 @@ def cluster(tmp_path: Path) -> Iterator[ClusterUnderTest]:
         yield running
 
 
-def test_single_master_serves_stale_reads_until_the_bound_expires(cluster: ClusterUnderTest, tmp_path: Path) -> None:
+def test_single_master_serves_stale_reads_until_the_bound_expires(cluster: ClusterUnderTest) -> None:
     with cluster.client() as client:
         client.put(io.BytesIO(CONTENT), "/d/file", parents=True)
-        client.keys.key_file(client.keys.create("reader", "/", "read,list")).write(key_file := tmp_path / "key")
         leader = cluster.leader()
         left = next(name for name in ("m1", "m2", "m3") if name != leader)
 
@@ -49,10 +48,6 @@ def test_single_master_serves_stale_reads_until_the_bound_expires(cluster: Clust
     for arguments in (["ls", "/d"], ["stat", "/d/file"], ["cat", "/d/file"], ["find", "/"], ["tree", "/"], ["du", "/"]):
         done = cluster.run_cli(*arguments, "--stale", "3600")
         assert done.returncode == 0, done.stderr
-    environ = {"DFS_KEY_FILE": str(key_file), "DFS_SETTINGS": str(tmp_path / "metadata.json")}
-    with closing(Cli(environ=environ)) as context:
-        found = CliRunner().invoke(cli, ["--timeout", "5", "find", "/", "-empty", "--stale", "3600"], obj=context)
-    assert found.exit_code == 0, found.output
     wait_until(lambda: time.monotonic() - killed_s > 0.5, 30, "the bound elapses")
     with cluster.client(stale_s=0.5, timeout_s=5) as client, pytest.raises(NoQuorum):
         client.stat("/d/file")
@@ -61,6 +56,20 @@ def test_single_master_serves_stale_reads_until_the_bound_expires(cluster: Clust
 
 
 @pytest.mark.guarantee("Replacing a master loses nothing")
+def test_a_stale_search_for_empty_directories_does_not_ask_for_the_grants(
+    cluster: ClusterUnderTest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """That request needs a leader. None is killed here, because a follower then serves a key for only one second."""
+    with cluster.client() as client:
+        client.put(b"x", "/d/file", parents=True)
+        client.keys.key_file(client.keys.create("reader", "/", "read,list")).write(key_file := tmp_path / "key")
+    monkeypatch.setattr("dfs.cli.files.version_space.roots_below", lambda *_: pytest.fail("it has asked the leader"))
+    environ = {"DFS_KEY_FILE": str(key_file), "DFS_SETTINGS": str(tmp_path / "metadata.json")}
+    with closing(Cli(environ=environ)) as context:
+        found = CliRunner().invoke(cli, ["find", "/", "-empty", "--stale", "3600"], obj=context)
+    assert found.exit_code == 0, found.output
+
+
 def test_stale_reads_respect_the_staleness_bound(cluster: ClusterUnderTest) -> None:
     """Once the staleness bound has elapsed, every master's reply includes the change."""
     stale_s = 1.0
