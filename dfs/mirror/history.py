@@ -189,7 +189,7 @@ class History:
     def _bases(self) -> dict[str, m.IdentifiedSnapshot]:
         """Return the snapshots that can be a base, by ID.
 
-        A partial one that lists all that it lacks also stands in for its original, unless a full copy exists.
+        A partial one that lists all that it lacks also replaces its original, unless a full copy exists.
         """
         trusted = [snapshot for snapshot in sorted(self.complete(), key=_serial) if not snapshot.notes.is_suspect]
         bases = {}

@@ -39,7 +39,7 @@ class Author:
 
 def run_as_caller[T](handler: Callable[[k.Header, k.Body], T], header: k.Header, body: k.Body) -> T:
     """Run a handler, and attribute its changes to the user of the request."""
-    # When the kernel writes the pages of a mapping, the header names root, whoever has changed them.
+    # When the kernel writes the pages of a mapping, the header names root, not the user who changed them.
     is_from_cache = type(body) is k.Write and body.write_flags & k.WRITE_FROM_CACHE
     uid = None if is_from_cache or header.uid == k.NO_ID else header.uid
     token = current_uid.set(uid)

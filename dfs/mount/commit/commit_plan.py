@@ -113,7 +113,7 @@ def plan_delayed_truncation(changes: DirtyRanges) -> tuple[list[Part], bool]:
 
 
 def changed_spans(changes: DirtyRanges) -> Iterator[range]:
-    """Yield the ranges that a commit may store anew: the changes, and the gaps between them that it may fill."""
+    """Yield the ranges that a commit may store: the changes, and the gaps between them that it may fill."""
     span: range | None = None
     for part in uncommitted(changes, committed=()):
         if span is None:

@@ -137,7 +137,7 @@ class ObjectMetadata:
         """Give a completely rewritten file the metadata of `before` again. Return whether the file can forget it."""
         node = content.node
         value = portable.of_status(before)
-        with suppress(DfsError):  # no program has asked for this, so none is told of a failure
+        with suppress(DfsError):  # no program has asked for this, so a failure is not reported
             if _has_value(status):  # nothing has removed it so far, but a later write may
                 return False
             is_rewritten = status.size == before.size and content.written_size >= status.size

@@ -257,7 +257,7 @@ class Statuses:
             revision = revision_of(status)
             if content is not None:
                 if status.inode == node.inode and revision > revision_of(content.status):
-                    content.update(status)  # reads must not stop short of the size that the kernel is told
+                    content.update(status)  # reads must not stop short of the size reported to the kernel
                 dirty = content.dirty_status()
                 if dirty is not None:
                     dirty = replace(dirty, link_count=status.link_count, xattrs=status.xattrs)

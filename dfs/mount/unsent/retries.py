@@ -78,7 +78,7 @@ class _DiskCopy:
         self.saved = saved
         self._is_written = saved is not None and saved.has_state
         # The mark was there at the start: an earlier process died during an attempt, and its memory is gone. Not even
-        # the state in memory knows what that attempt has stored, so `write` keeps the mark, and each attempt is told.
+        # the state in memory knows what that attempt has stored, so `write` keeps the mark, and each attempt gets it.
         self.was_loaded_outdated = saved is not None and saved.is_outdated
 
     def write(self, task: Task, memory: int) -> None:

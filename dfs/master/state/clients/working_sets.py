@@ -27,7 +27,7 @@ from dfs.master.state.table import UNCHANGED, Table, hex_field
 from dfs.net import messages as m
 
 # These limits are per delegate. They decide the results of commands, so changing one needs a feature level.
-DIRECTORIES_MAX: Final = 10_000  # a mount with this many directories is told to return its delegations
+DIRECTORIES_MAX: Final = 10_000  # a mount with this many directories must return its delegations
 # The set can still grow after that: narrowing adds up to DIRECTORIES_MAX listed directories, and the mount's unsent
 # changes create more. Only a mount that ignores the request reaches this limit, beyond which no directory is recorded.
 RECORDED_DIRECTORIES_MAX: Final = 3 * DIRECTORIES_MAX

@@ -37,7 +37,7 @@ class AppendsStored(Event, frozen=True, kw_only=True):
 
 
 class AppendsFailed(Event, frozen=True, kw_only=True):
-    """The frozen appends could not be committed. They are sent anew only if that cannot store them twice."""
+    """The frozen appends could not be committed. They get a new call only if that cannot store them twice."""
 
     error: DfsError
     is_unanswered: bool  # a call has no reply, and can be sent again under the same ID

@@ -5,7 +5,7 @@ A commit can take several calls to the masters, so a failure has three kinds:
 | Failure | The ranges | The retry |
 | --- | --- | --- |
 | A call has no reply | stay frozen | repeats the same calls |
-| A call has failed | are dirty again | starts anew from the base |
+| A call has failed | are dirty again | starts again from the base |
 | The same, after other calls have succeeded | are dirty again | starts from the revision that those have made |
 
 dfs.mount.commit.history describes the fields of `state.history`.

@@ -1,4 +1,4 @@
-"""Who wins if another client changes a file that has uncommitted changes here. Pure.
+"""Which changes apply if another client changes a file that has uncommitted changes here. Pure.
 
 Changes are normally merged with the other client's revision. But if `cp a f` has failed at close, and another client
 has replaced `f` since, a retry would destroy the newer file. So failed changes may *yield*: the later revision

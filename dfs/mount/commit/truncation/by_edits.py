@@ -67,7 +67,7 @@ class TruncationByEdits(TruncationByExtents):
         return super().commit(now)
 
     def _may_compare_extents(self, old: Layout) -> bool:
-        """Return whether the extents can stand in for the edits that the masters lack."""
+        """Return whether the extents can replace the edits that the masters lack."""
         has_data = self._contested.ranges.size > 0
         if self._contested.history.may_keep_old and not has_data:
             return True

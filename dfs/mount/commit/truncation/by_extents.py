@@ -105,7 +105,7 @@ class TruncationByExtents:
 
     def _erase(self, status: FileStatus, plan: Erase) -> FileStatus:
         """Remove the old bytes from the revision of `status`; raise `Conflict` if the file has another revision."""
-        with self._steps.unrecorded():  # after a crash, the next daemon plans anew instead of replaying these calls
+        with self._steps.unrecorded():  # after a crash, the next daemon plans again instead of replaying these calls
             for offset, length in plan.holes:
                 message = m.WriteRange(
                     call=NO_CALL,
