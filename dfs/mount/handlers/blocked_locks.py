@@ -4,8 +4,9 @@ A blocked request does not occupy a request thread. One thread polls the masters
 doubles, and runs only while there are any. A request is retried early when its turn in the masters' queue has come, or
 when this mount releases a lock on its file.
 
-A request that has got its lock also comes here if the kernel's pages or size of the file must be updated. That blocks
-on running requests, and therefore must not happen in a request thread.
+The file of a new lock is *revalidated*, so that the process sees what the previous holder wrote. If the kernel's pages
+or size of the file must be updated for that, the request comes here even though it has its lock. The update blocks on
+running requests, and therefore must not happen in a request thread.
 
 A signal cancels a request with EINTR. The thread then gives up its place in the queue, and the lock if an attempt may
 have taken it.
@@ -52,7 +53,7 @@ class LockRequest:
     unique: int
     node: Node
     lock: FileLock
-    blocker: int | None = None  # the owner of the conflicting lock, if it is on this mount
+    local_blocker: int | None = None  # the owner of the conflicting lock, if it is on this mount
     is_taken: bool = False
     is_uncertain: bool = False  # an attempt with an unknown outcome may have taken the lock
     is_signalled: bool = False  # its process has received a signal
@@ -73,8 +74,7 @@ class BlockedLocks:
         revalidate: Callable[[Node, FileLock], object],
         release: Callable[[FileLock], None],
     ) -> None:
-        """`take` tries to take a lock, or else joins the queue for it. `revalidate` updates the kernel's caches of a
-        file that was just locked. `release` releases a lock."""
+        """`take` tries to take a lock, or else joins the queue for it."""
         self._holder = holder
         self._notify = notify
         self._waits = waits
@@ -83,8 +83,8 @@ class BlockedLocks:
         self._release = release
         self._changed = Condition()
         self._waiting: dict[int, LockRequest] = {}  # by request ID
-        self._leaving: list[LockRequest] = []  # ended requests that may still have a place in the queue, or the lock
-        self._signalled: deque[int] = deque(maxlen=SIGNALS_KEPT)  # the IDs of requests that were not waiting
+        self._to_undo: list[LockRequest] = []  # ended requests that may still have a place in the queue, or the lock
+        self._early_interrupts: deque[int] = deque(maxlen=SIGNALS_KEPT)  # request IDs that `add` has not seen
         self._thread: threading.Thread | None = None
         self._is_closed = False
 
@@ -101,7 +101,7 @@ class BlockedLocks:
                 self._thread = thread
             self._changed.notify_all()
             self._waiting[request.unique] = request
-            is_signalled = request.unique in self._signalled
+            is_signalled = request.unique in self._early_interrupts
         if is_signalled:
             self.interrupt(request.unique)
 
@@ -110,20 +110,20 @@ class BlockedLocks:
         with self._changed:
             request = self._waiting.get(unique)
             if request is None:
-                self._signalled.append(unique)
+                self._early_interrupts.append(unique)
                 return
             request.is_signalled = True
             if request.is_taken:  # the polling thread replies
                 return
             del self._waiting[unique]
-            self._leaving.append(request)
+            self._to_undo.append(request)
             self._changed.notify_all()
         self._notify(k.failure(unique, errno.EINTR))
 
     def await_cancelled(self, owner: Owner) -> None:
         """Wait until the cancelled requests of an owner are undone, which could otherwise release its next lock."""
         with self._changed:
-            self._changed.wait_for(lambda: all(owner_of(request.lock) != owner for request in self._leaving))
+            self._changed.wait_for(lambda: all(owner_of(request.lock) != owner for request in self._to_undo))
 
     def outlasts(self, error: DfsError) -> bool:
         """Return whether a blocked request goes on waiting after an error."""
@@ -157,12 +157,12 @@ class BlockedLocks:
                     stack.enter_context(self._holder.following(self._on_turn))
                     is_following = True
                 for request in due:
-                    self._leave_queues()
+                    self._undo_ended_requests()
                     if request.unique not in self._waiting:  # it was cancelled meanwhile
                         continue
-                    if (outcome := self._outcome(request)) is not None:
+                    if (outcome := self._retry(request)) is not None:
                         self._answer(request, outcome)
-                self._leave_queues()
+                self._undo_ended_requests()
 
     def _next_due(self) -> list[LockRequest] | None:
         """Return the requests to retry now, or None if the thread is no longer needed.
@@ -170,12 +170,12 @@ class BlockedLocks:
         If there is nothing to do yet, sleep until there may be, and return an empty list.
         """
         with self._changed:
-            if not self._waiting and not self._leaving:
+            if not self._waiting and not self._to_undo:
                 self._thread = None
                 return None
             now_s = time.monotonic()
             due = [request for request in self._waiting.values() if request.due_s <= now_s]
-            if not due and not self._leaving:
+            if not due and not self._to_undo:
                 next_s = min(request.due_s for request in self._waiting.values())
                 self._changed.wait(next_s - now_s)
             for request in due:
@@ -183,10 +183,10 @@ class BlockedLocks:
                 request.pause_s = min(2 * request.pause_s, PAUSE_MAX_S)
             return due
 
-    def _leave_queues(self) -> None:
-        """Give up the places of cancelled requests, and the locks that they may have taken."""
-        while self._leaving:
-            request = self._leaving[0]
+    def _undo_ended_requests(self) -> None:
+        """Give up the queue places of cancelled and failed requests, and the locks that they may have taken."""
+        while self._to_undo:
+            request = self._to_undo[0]
             try:
                 self._holder.leave(request.lock)
                 # If the owner was granted other locks on the file, the unlock could release those too.
@@ -195,10 +195,10 @@ class BlockedLocks:
             except Exception:  # without this thread, the other requests would get no reply
                 log.exception("mount_lock_crashed")
             with self._changed:
-                del self._leaving[0]
+                del self._to_undo[0]
                 self._changed.notify_all()
 
-    def _outcome(self, request: LockRequest) -> int | None:
+    def _retry(self, request: LockRequest) -> int | None:
         """Retry a blocked request. Return `_SUCCESS`, an errno on failure, or None if it is still blocked."""
         try:
             return self._attempt(request)
@@ -216,12 +216,12 @@ class BlockedLocks:
             return errno.EIO
 
     def _attempt(self, request: LockRequest) -> int | None:
-        """Take the lock if it is free, and revalidate the file. Return the same as `_outcome`, or raise."""
+        """Take the lock if it is free, and revalidate the file. Return `_SUCCESS`, EDEADLK, or None if blocked."""
         if not request.is_taken:
             reply = self._holder.blocker(request.lock, waits=True)  # only a query, whereas `_take` costs a Raft entry
             if reply.blocker is None:
                 reply = self._take(request.lock)
-            request.blocker = self._local_blocker(reply)
+            request.local_blocker = self._local_blocker(reply)
             if reply.blocker is not None:
                 if not request.lock.is_flock and self._is_deadlock(request):  # flock(2) detects no deadlocks
                     return errno.EDEADLK
@@ -236,7 +236,7 @@ class BlockedLocks:
         with self._changed:
             is_wanted = self._waiting.pop(request.unique, None) is not None
             if is_wanted and not request.is_taken:  # it has failed, and may still have its place in the queue
-                self._leaving.append(request)
+                self._to_undo.append(request)
         if request.is_taken and (outcome != _SUCCESS or not is_wanted):
             self._release(request.lock)
         if not is_wanted:
@@ -260,8 +260,8 @@ class BlockedLocks:
         blocked: LockRequest | None = request
         while blocked is not None and blocked not in chain:
             chain.append(blocked)
-            blocked = None if blocked.blocker is None else by_owner.get(blocked.blocker)
+            blocked = None if blocked.local_blocker is None else by_owner.get(blocked.local_blocker)
         if blocked is not request:
             return False
-        # The links were observed at different times. In a real deadlock all of them still hold.
-        return all(link.blocker == self._local_blocker(self._holder.blocker(link.lock)) for link in chain)
+        # The blockers were observed at different times, so query them again. In a real deadlock, none has changed.
+        return all(link.local_blocker == self._local_blocker(self._holder.blocker(link.lock)) for link in chain)

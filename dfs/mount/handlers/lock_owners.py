@@ -37,7 +37,7 @@ def owner_of(lock: FileLock) -> Owner:
 class _Handle:
     """A file handle through which a lock was requested."""
 
-    owners: dict[Owner, int] = field(default_factory=dict)  # with the slot of each one's record
+    owners: dict[Owner, int] = field(default_factory=dict)  # the slot of each owner's record in the handover state
     flushed_s: float = -math.inf  # the time of its last FLUSH
     is_releasing: bool = False
 
@@ -59,14 +59,16 @@ class LockOwners:
         return handle in self._handles
 
     def add(self, handle: int, owner: Owner) -> None:
-        """Register an owner that is about to lock through a handle. Wait while a closed file with the same owner ID is
-        being unlocked."""
+        """Register an owner that is about to lock through a handle.
+
+        Wait while a closed file with the same owner ID is being unlocked, because that would release the new lock too.
+        """
         with self._changed:
             self._changed.wait_for(lambda: not any(state.is_releasing for state in self._handles_of(owner)))
-            self._register_new(handle, owner)
+            self._save_and_register(handle, owner)
 
-    def _register_new(self, handle: int, owner: Owner) -> None:
-        """Register an owner and save its record, unless it is registered for this handle."""
+    def _save_and_register(self, handle: int, owner: Owner) -> None:
+        """Do nothing if the owner is already registered for this handle."""
         assert self._changed.locked()
         if handle not in self._by_owner.get(owner, ()):
             note = LockOwnerNote(inode=owner.inode, owner=owner.id, is_flock=owner.is_flock)
@@ -90,7 +92,7 @@ class LockOwners:
     def _handles_of(self, owner: Owner) -> list[_Handle]:
         return [self._handles[handle] for handle in self._by_owner.get(owner, ())]
 
-    def flushed(self, handle: int, process: Owner) -> None:
+    def record_flush(self, handle: int, process: Owner) -> None:
         """Record that a process has closed a descriptor, which ends its locks on that file through all handles."""
         with self._changed:
             if handle in self._handles:
@@ -106,7 +108,7 @@ class LockOwners:
         """
         with self._changed:
             for owner in unrecorded:
-                self._register_new(handle, owner)
+                self._save_and_register(handle, owner)
             state = self._handles.get(handle)
             if state is None:
                 return []

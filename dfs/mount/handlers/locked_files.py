@@ -20,19 +20,17 @@ class LockedFiles:
 
     def __init__(self, files: Mapping[int, OpenFile], contents: Mapping[Node, Content], services: Services) -> None:
         """`files` and `contents` are the tables of handles and of open files."""
-        self._files = files
+        self._handles = files
         self._contents = contents
         self._services = services
 
-    def has_failed_commits(self, scope: Scope) -> bool:
-        """Return whether the file of a lock is dirty, or the last commit of a file that depends on it has failed."""
+    def is_dirty_or_failed(self, scope: Scope) -> bool:
         if any(commit.scope.overlaps(scope) for commit in tuple(self._services.failed)):
             return True
         content = self._content_of(scope.inode or 0)  # no file has inode 0
         return content is not None and content.is_dirty
 
     def commit_inode(self, inode: int) -> None:
-        """Try to commit a file."""
         if (content := self._content_of(inode)) is not None:
             content.commit_quietly()
 
@@ -48,10 +46,10 @@ class LockedFiles:
         overwrite the next holder's data.
 
         The data of a locked file is always discarded. That of another file which depends on a lock (`is_protected`) is
-        kept if the file was closed without an error, because no program could be told of the loss.
+        kept if the file was closed without an error, because no program could then be told that its data is gone.
         """
         inodes = {scope.inode for scope in lost}
-        still_open = {file.content for file in tuple(self._files.values())}
+        still_open = {file.content for file in tuple(self._handles.values())}
         for content in tuple(self._contents.values()):
             if content.node.inode in inodes:
                 content.discard(error)

@@ -1,7 +1,7 @@
 """Handlers for cluster-wide `flock` and `fcntl` locks: GETLK, SETLK and SETLKW, and the unlocks at FLUSH and RELEASE.
 
 The next holder of a lock sees what was written under it: the daemon commits a file before it releases a lock, and
-revalidates the file after it acquires one. If that commit fails, the unlock is deferred
+*revalidates* the file, which updates its caches, after it acquires one. If that commit fails, the unlock is deferred
 (dfs.mount.data.deferred_unlocks).
 
 A request thread makes only the first attempt to take a lock. If the request must wait, or the kernel's caches of the
@@ -46,11 +46,11 @@ log = get_logger(__name__)
 
 
 @dataclass(slots=True, eq=False)
-class _Taking:
-    """A lock request in flight to the masters. `is_closed`: its owner has closed the file since, or was killed."""
+class _InFlight:
+    """A lock request that the masters have not answered yet."""
 
     owner: Owner
-    is_closed: bool = False
+    is_closed: bool = False  # its owner has closed the file since, or was killed
 
 
 class LockRequests:
@@ -62,7 +62,7 @@ class LockRequests:
         nodes: Nodes,
         notify: Notify,
         handlers: dict[type[k.Body], Handler],
-        locking: Callable[[int, Node], None] = lambda _handle, _node: None,
+        before_lock: Callable[[int, Node], None] = lambda _handle, _node: None,
         *,
         read_start: Callable[[str, int], bytes],
         catch_up: Callable[[], None] = lambda: None,
@@ -75,7 +75,7 @@ class LockRequests:
     ) -> None:
         """Wrap the FLUSH and RELEASE handlers in `handlers`, so that a close releases locks.
 
-        - `locking` is called with the handle and the node before each lock.
+        - `before_lock` is called with the handle and the node before each lock.
         - `read_start` returns the first committed bytes of a file.
         - `catch_up` makes the names that other clients have changed visible.
         - `flush` waits until the masters have the changes that close=async has queued.
@@ -88,29 +88,29 @@ class LockRequests:
         self._holder = holder
         self._nodes = nodes
         self._notify = notify
-        self._flush_file = handlers[k.Flush]
-        self._release_file = handlers[k.Release]
-        self._before_lock = locking
+        self._wrapped_flush = handlers[k.Flush]
+        self._wrapped_release = handlers[k.Release]
+        self._before_lock = before_lock
         self._catch_up = catch_up
         self._write_back = flush
         self._contents = {} if contents is None else contents
         self._sizes = sizes
         self._waits = waits or OutageWaits(0.0)
-        self._list_inherited = inherited  # None once `_inherited` has its result
-        self._inherited: dict[int, set[Owner]] = {}  # by inode
-        self._taking: set[_Taking] = set()
-        self._taking_lock = threading.Lock()
+        self._list_inherited = inherited  # None once `_inherited_owners` has its result
+        self._inherited_owners: dict[int, set[Owner]] = {}  # by inode
+        self._in_flight: set[_InFlight] = set()
+        self._in_flight_lock = threading.Lock()
         self._owners = LockOwners(handover)
-        self._connections = ConnectionLocks(holder, partial(self._after_releases, self._take), read_start)
+        self._connections = ConnectionLocks(holder, partial(self._ask_awaiting_closes, self._take), read_start)
         self._blocked = BlockedLocks(
             holder,
             notify,
             self._waits,
             take=partial(self._take, waits=True),
-            revalidate=partial(self._revalidate, invalidates=True),
-            release=self._release_lock,
+            revalidate=partial(self._revalidate, may_invalidate=True),
+            release=self._unlock,
         )
-        self._deferred = DeferredUnlocks(handover, nodes, self._contents, self._release_lock, holder.is_lost)
+        self._deferred = DeferredUnlocks(handover, nodes, self._contents, self._unlock, holder.is_lost)
         self.handlers: dict[type[k.Body], Handler] = {
             k.GetLock: self._get,
             k.SetLock: self._set,
@@ -119,7 +119,6 @@ class LockRequests:
         }
 
     def interrupt(self, unique: int) -> None:
-        """Cancel a blocked request because its process received a signal."""
         self._blocked.interrupt(unique)
 
     def close(self) -> None:
@@ -132,7 +131,7 @@ class LockRequests:
     def _get(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         """Report a lock that conflicts with the given one, if there is any."""
         wanted = _requested_lock(self._nodes[header.node], body)
-        reply = self._after_releases(self._holder.blocker, wanted)
+        reply = self._ask_awaiting_closes(self._holder.blocker, wanted)
         blocker = reply.blocker
         if blocker is None:
             return (k.lock(start=0, last=LOCK_END - 1, kind=k.UNLOCKED, pid=0),)
@@ -149,7 +148,7 @@ class LockRequests:
         # The thread's last write has returned, so the kernel has its size. `_revalidate` then need not update that.
         node.kernel_size.end_change(header.pid)
         if body.kind == k.UNLOCKED:
-            self._unlock_range(node, lock)
+            self._commit_and_unlock_range(node, lock)
             return ()
         owner = owner_of(lock)
         self._blocked.await_cancelled(owner)
@@ -173,7 +172,7 @@ class LockRequests:
         if content is None:
             return
         try:
-            if content.is_dirty and (self._deferred.has(lock.inode) or self._with_locks([owner_of(lock)])):
+            if content.is_dirty and (self._deferred.has(lock.inode) or self._owners_with_locks([owner_of(lock)])):
                 content.commit()
         finally:
             self._deferred.release(lock.inode)
@@ -194,7 +193,7 @@ class LockRequests:
             elif is_connection_lock(lock) and not node.is_in_snapshot:  # SQLite's SHARED lock has a rule of its own
                 reply = self._connections.take(node, lock)
             else:
-                reply = self._after_releases(self._take, lock)
+                reply = self._ask_awaiting_closes(self._take, lock)
             if reply.blocker is not None:
                 if not may_block:
                     raise os_error(errno.EAGAIN)
@@ -206,10 +205,10 @@ class LockRequests:
                 request.is_uncertain = error.may_have_happened  # the masters may have granted the lock
                 return False
             if request.is_taken:
-                self._release_lock(lock)
+                self._unlock(lock)
             raise
 
-    def _after_releases(self, ask: Callable[[FileLock], m.LockReply], lock: FileLock) -> m.LockReply:
+    def _ask_awaiting_closes(self, ask: Callable[[FileLock], m.LockReply], lock: FileLock) -> m.LockReply:
         """Take or test a lock, and try again if the conflicting lock belongs to a file that was just closed here."""
         awaited: set[Owner] = set()
         while True:
@@ -222,43 +221,43 @@ class LockRequests:
             awaited.add(owner)
 
     def _take(self, lock: FileLock, *, waits: bool = False) -> m.LockReply:
-        """Try once to take a lock. `waits`: if it is held, join the queue for it."""
-        taking = _Taking(owner_of(lock))
-        with self._taking_lock:
-            self._taking.add(taking)
+        """Try once to take a lock. With `waits`, join the masters' queue after a conflict."""
+        request = _InFlight(owner_of(lock))
+        with self._in_flight_lock:
+            self._in_flight.add(request)
         try:
             return self._holder.take(lock, waits=waits)
         except LimitExceeded as error:
             log.warning("lock_refused", reason=error.message)
             raise os_error(errno.ENOLCK) from None
         finally:
-            with self._taking_lock:
-                self._taking.remove(taking)
-            if taking.is_closed:  # the unlock of that close may have reached the masters before this request
-                self._release_lock(_whole_file(taking.owner))
+            with self._in_flight_lock:
+                self._in_flight.remove(request)
+            if request.is_closed:  # the unlock of that close may have reached the masters before this request
+                self._unlock(_whole_file(request.owner))
 
-    def _revalidate(self, node: Node, lock: FileLock, *, invalidates: bool = False) -> bool:
+    def _revalidate(self, node: Node, lock: FileLock, *, may_invalidate: bool = False) -> bool:
         """Revalidate a file that was just locked, if necessary. Return whether the kernel's caches are current.
 
-        Outdated caches are updated only with `invalidates`. That waits for running requests, so only the polling thread
-        may pass it. A request thread gets False instead, and hands its request over.
+        Outdated caches are updated only with `may_invalidate`. That waits for running requests, so only the polling
+        thread may pass it. A request thread gets False instead, and hands its request over.
         """
         content = self._contents.get(node)
         if content is None:
             return True
-        mark_done = self._holder.revalidation(lock)  # records the revalidation, or is None if none is needed
+        mark_done = self._holder.revalidation(lock)
         if mark_done is None:  # the file's locks have stayed delegated to this mount since its last revalidation
             if content.is_dirty:  # the lock may have been downgraded
                 content.commit()
             return True
-        if self._holder.may_follow_others(lock):  # another client may have held the lock, and changed names under it
+        if self._holder.may_have_been_held_elsewhere(lock):  # that holder may have changed names under the lock
             self._catch_up()
-        # Dirty data can keep reads at an old revision, so commit it. Unlike above, this is only for the sake of reads,
-        # and a stale handle can still be locked. `may_commit` covers what another thread writes in the meantime.
+        # Dirty data can keep reads at an old revision, so commit it. If the file is gone, the lock still succeeds.
+        # `may_commit` covers what another thread writes in the meantime.
         with suppress(*GONE):
             if content.is_dirty:
                 content.commit()
-        notify = self._notify if invalidates else None
+        notify = self._notify if may_invalidate else None
         if not refresh_pages(content, notify, may_commit=True):
             return False
         if self._sizes is not None and not refresh_size(content, self._sizes, notify):
@@ -268,7 +267,7 @@ class LockRequests:
 
     # --- unlocking ------------------------------------------------------------------------------------------
 
-    def _unlock_range(self, node: Node, lock: FileLock) -> None:
+    def _commit_and_unlock_range(self, node: Node, lock: FileLock) -> None:
         """Commit a file and release a range of it. If the commit fails, defer the unlock and raise the error."""
         if not self._holder.may_have(lock.inode, lock.owner, is_flock=lock.is_flock):
             return
@@ -280,44 +279,44 @@ class LockRequests:
                 self._deferred.add(lock, content)
                 raise
         self._try_write_back()
-        self._release_lock(lock)
+        self._unlock(lock)
 
     def _flush(self, header: k.Header, body: k.Body) -> Answer:
         """Close a descriptor, and release the `fcntl` locks of its process on that file."""
         handle, owner_id = body
         node = self._nodes.get(header.node)  # None: the process that opened it was killed, and the node is forgotten
         try:
-            return self._flush_file(header, body)
+            return self._wrapped_flush(header, body)
         finally:
             if node is not None:
                 node.kernel_size.end_change(header.pid)  # as in `_set`, for a later lock by another thread
                 if _may_be_locked(node):
                     process = Owner(_inode_of(node), owner_id, is_flock=False)
-                    self._unlock_owners(node, [process])
-                    self._owners.flushed(handle, process)
+                    self._commit_and_unlock_owners(node, [process])
+                    self._owners.record_flush(handle, process)
 
     def _release(self, header: k.Header, body: k.Body) -> Answer:
         """Release the `flock` and OFD locks of an open file, then close it."""
         handle, owner_id = body
         node = self._nodes.get(header.node)
         if node is not None and not _may_be_locked(node) and handle not in self._owners:
-            return self._release_file(header, body)
+            return self._wrapped_release(header, body)
         try:
             # `_owners` has those that have locked through the handle. Add the `flock` owner that the request names,
             # and the owners whose handle is unknown.
             candidates: list[Owner] = []
             if node is not None:
-                candidates = [Owner(_inode_of(node), owner_id, is_flock=True), *self._orphans(node)]
-            owners = self._owners.begin_release(handle, self._with_locks(candidates))
-            self._unlock_owners(node, owners)
+                candidates = [Owner(_inode_of(node), owner_id, is_flock=True), *self._pop_inherited_owners(node)]
+            owners = self._owners.begin_release(handle, self._owners_with_locks(candidates))
+            self._commit_and_unlock_owners(node, owners)
         finally:
             self._owners.end_release(handle)
-            answer = self._release_file(header, body)
+            answer = self._wrapped_release(header, body)
         if node is not None:  # the close may have committed the data for which an unlock was deferred
             self._deferred.release(_inode_of(node))
         return answer
 
-    def _orphans(self, node: Node) -> set[Owner]:
+    def _pop_inherited_owners(self, node: Node) -> set[Owner]:
         """Return the owners that the previous daemon left on a file, if its last handle is being released.
 
         A daemon of an older release did not record which handle holds an OFD lock, so nothing else would release it.
@@ -328,17 +327,17 @@ class LockRequests:
         if (list_inherited := self._list_inherited) is not None:
             with suppress(DfsError):  # the next RELEASE tries again
                 for lock in list_inherited():
-                    self._inherited.setdefault(lock.inode, set()).add(owner_of(lock))
+                    self._inherited_owners.setdefault(lock.inode, set()).add(owner_of(lock))
                 self._list_inherited = None
-        return self._inherited.pop(_inode_of(node), set())
+        return self._inherited_owners.pop(_inode_of(node), set())
 
-    def _with_locks(self, owners: list[Owner]) -> list[Owner]:
+    def _owners_with_locks(self, owners: list[Owner]) -> list[Owner]:
         """Return those of the owners that may hold a lock."""
         return [owner for owner in owners if self._holder.may_have(owner.inode, owner.id, is_flock=owner.is_flock)]
 
-    def _unlock_owners(self, node: Node | None, owners: list[Owner]) -> None:
+    def _commit_and_unlock_owners(self, node: Node | None, owners: list[Owner]) -> None:
         """Commit a file and release all locks of these owners, if they have any. Defer that if the commit fails."""
-        owners = self._with_locks(owners)
+        owners = self._owners_with_locks(owners)
         if not owners:
             return
         uncommitted = None
@@ -349,17 +348,17 @@ class LockRequests:
             self._commit_wal(node)
         self._try_write_back()
         for owner in owners:
-            with self._taking_lock:
-                for taking in self._taking:
-                    if taking.owner == owner:
-                        taking.is_closed = True
+            with self._in_flight_lock:
+                for request in self._in_flight:
+                    if request.owner == owner:
+                        request.is_closed = True
             if uncommitted is None:
-                self._release_lock(_whole_file(owner))
+                self._unlock(_whole_file(owner))
             else:
                 self._deferred.add(_whole_file(owner), uncommitted)
 
     def _commit_wal(self, database: Node) -> None:
-        """Commit the log of a SQLite database. A process that exits closes it only after the locked file."""
+        """Commit the log of a SQLite database, because an exiting process closes the log after the locked file."""
         for node in wal_files(database):
             content = self._contents.get(node)
             if content is not None and content.is_dirty:
@@ -371,7 +370,7 @@ class LockRequests:
         with suppress(DfsError):
             self._write_back()
 
-    def _release_lock(self, lock: FileLock) -> None:
+    def _unlock(self, lock: FileLock) -> None:
         """Release a lock, and wake the requests that are blocked on its file."""
         self._holder.give_up(lock)
         self._blocked.wake(lock.inode)

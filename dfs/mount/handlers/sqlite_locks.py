@@ -6,6 +6,9 @@ database file, from before it opens the log until after it has closed it. That l
 it, unless the database has a rollback journal. SQLite then reports "database is locked", and honors its busy timeout.
 
 A mount takes the lock first and then looks for other holders, so of two simultaneous requests at least one is refused.
+A connection is *admitted* once it has passed this check.
+
+`wal_files` and `is_spent_journal` recognize the files that accompany a database, for the handlers of close and UNLINK.
 """
 
 import threading
@@ -42,7 +45,7 @@ def may_use_wal(header: bytes) -> bool:
 
 
 def wal_files(database: Node) -> Iterator[Node]:
-    """Yield the log and the index of a file, if it has any."""
+    """Yield the nodes of the log and the index of a database, if it has any."""
     for parent, name in database.names():
         for suffix in WAL_SUFFIXES:
             if (node := parent.children.get(name + suffix)) is not None:
@@ -81,13 +84,13 @@ class ConnectionLocks:
         self._mutexes: WeakValueDictionary[int, threading.Lock] = WeakValueDictionary()
 
     def take(self, node: Node, lock: FileLock) -> m.LockReply:
-        """Try to take a lock. The reply's `blocker` can be the shared lock of another mount."""
+        """Try to take a lock. If the rule refuses it, the reply's `blocker` is the lock of the other mount."""
         with self._lock:
             mutex = self._mutexes.setdefault(lock.inode, threading.Lock())
         with mutex:
-            is_downgrade = lock.owner in self._holder.owners_in_range(lock)  # then it has been admitted before
+            is_admitted = lock.owner in self._holder.owners_in_range(lock)  # it is downgrading its lock
             reply = self._take(lock)
-            if reply.blocker is not None or is_downgrade:
+            if reply.blocker is not None or is_admitted:
                 return reply
             if self._holder.owners_in_range(lock) - {lock.owner}:  # another connection on this mount has been admitted
                 return reply

@@ -4,8 +4,8 @@
 outage, deferring a change or fencing it, is added by *interceptors* (dfs.client.rpc.interceptors). Each of them wraps
 the requests to the masters, so the operations here only build a message and unpack its reply.
 
-The package docstring defines the terms of the replay. A file has an *open tail* while records are being appended to it.
-The masters then know only its *sealed* part, and the chunk servers know the size of the rest.
+A file has an *open tail* while records are being appended to it. The masters then know only its *sealed* part, and the
+chunk servers know the size of the rest.
 """
 
 import contextlib
@@ -182,13 +182,12 @@ class MountClient:
             self.waits.repeat(self.write_back.flush)
 
     def keep_open(self, inodes: Sequence[int], timeout_s: float, holder: bytes = b"") -> None:
-        """Renew the lease on open files. See dfs.mount.remote.lease."""
+        """Renew the lease on open files. With `holder`, replace the retained files; see dfs.mount.remote.lease."""
         self.core.masters.call(m.KeepOpen(tuple(inodes), holder), m.Done, Deadline.after(timeout_s))
 
     # --- reads ------------------------------------------------------------------------------------------------
 
     def cluster_status(self) -> m.GetClusterStatusReply:
-        """Return the leader's view of chunk servers and space."""
         return self.core.ask(m.GetClusterStatus(), m.GetClusterStatusReply)
 
     def held_locks(self) -> tuple[FileLock, ...]:
@@ -293,7 +292,7 @@ class MountClient:
     # --- the namespace ----------------------------------------------------------------------------------------
 
     def create_directory(self, path: str, attributes: NewAttributes) -> FileStatus:
-        """Create a directory. Unlike the library, send no umask, so that the caller owns it in any directory."""
+        """Create a directory. Unlike `make_directory`, send no umask, so that the caller owns it in any directory."""
         reply = self.core.change(
             lambda call: m.MakeDirectory(call, path, parents=False, attributes=attributes), m.StatReply
         )
@@ -311,7 +310,6 @@ class MountClient:
         return self.core.change(lambda call: m.CreateTemporary(call, directory, attributes), m.StatReply).status
 
     def add_link(self, source: str, target: str) -> FileStatus:
-        """Create a hard link."""
         return self.core.change(lambda call: m.Link(call, source, target), m.StatReply).status
 
     def rename_with_whiteout(self, source: str, target: str, owner: tuple[int, int], *, overwrite: bool) -> FileStatus:

@@ -23,7 +23,8 @@ FILES_TRACKED_MAX: Final = 1024  # files whose recent unlocks are counted
 def is_due_for_return(confirmed_s: float) -> bool:
     """Return whether a delegation has been kept long enough.
 
-    `confirmed_s` is the monotonic time of its last confirmation by the leader, which each first lock on the file needs.
+    The leader confirms a delegation whenever its file goes from unlocked to locked. `confirmed_s` is the monotonic time
+    of the last confirmation.
     """
     return time.monotonic() - confirmed_s >= KEEP_S
 

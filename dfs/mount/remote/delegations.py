@@ -20,8 +20,8 @@ the lock. All ordinary locks share the *holder ID*, and all delegations the *del
 The other parts are in this package:
 
 - `delegation_policy` decides which files are delegated.
-- `lock_delegate` acquires and returns the delegations. Its `locked` and `usable` both hold the mutex of a file's
-  delegation for a block. `usable` first confirms that locks may be granted under it, which an unlock does not need.
+- `lock_delegate` acquires and returns the delegations. `LockDelegate.locked` holds the mutex of a file's delegation for
+  a block. `LockDelegate.usable` also confirms that locks may be granted under it, which an unlock does not need.
 - `held_delegation` has the states of a delegation, and explains its `note`, the record of its locks.
 - `ordinary_locks` records the locks that the masters have granted.
 - `fencing` decides which mutations depend on a lock: those of its file, and those by its *session* (see setsid(2)).
@@ -61,7 +61,7 @@ class DelegatingHolder:
         self._may_write = may_write
         self._fetch_grants = fetch_grants
         self._protects = partial(protects, may_write)
-        self._holder = client.lock_holder
+        self._holder = client.lock_holder  # requests the ordinary locks, which `_ordinary` records
         self._usage = LockUsage()
         self._ordinary = OrdinaryLocks(self._holder, handover, self._discard)
         self._delegate = LockDelegate(
@@ -72,11 +72,9 @@ class DelegatingHolder:
         client.delegations.on_fenced = self._on_fenced
 
     def start(self) -> None:
-        """Start returning the delegations of the previous daemon."""
         self._delegate.start()
 
     def close(self) -> None:
-        """Give up all delegations, and the locks under them."""
         self._delegate.close()
 
     # --- queries --------------------------------------------------------------------------------------------
@@ -87,7 +85,7 @@ class DelegatingHolder:
         return self._holder.id
 
     def may_have(self, inode: int, owner: int, *, is_flock: bool) -> bool:
-        """Return whether `owner` may hold locks on the file."""
+        """Return whether `owner` may hold locks on the file. Unlike in `has`, a request that is in doubt counts."""
         key = LockKey(inode, is_flock)
         held = self._delegations.get(key)
         if held is not None and any(granted.owner == owner for granted in held.note.locks):
@@ -126,7 +124,7 @@ class DelegatingHolder:
         return self._ordinary.is_lost(key)
 
     def blocker(self, lock: FileLock, *, waits: bool = False) -> m.LockReply:
-        """Query the lock that conflicts with `lock`, if any. `waits` marks the poll of a waiter."""
+        """Query the lock that conflicts with `lock`, if any. With `waits`, the owner keeps its place in the queue."""
         key = key_of(lock)
         with self._delegate.usable(key) as held:
             if held is not None:
@@ -176,7 +174,7 @@ class DelegatingHolder:
                 held.sessions = Sessions()  # forget the sessions of earlier locks
             held.sessions.add(session)
             locks = tuple(with_lock(locks, wanted))
-        elif waits:  # the leader orders all waiters
+        elif waits:  # only the leader has a queue for waiters
             self._usage.note_contention(key)
             return None
         elif key.is_flock:  # as in flock(2), a failed change between shared and exclusive drops the old lock
@@ -188,7 +186,7 @@ class DelegatingHolder:
 
     def _take_ordinary(self, lock: FileLock, session: int, *, waits: bool) -> m.LockReply:
         key = key_of(lock)
-        asked_as = self.id  # the request may replace the ID
+        id_before_request = self.id  # the request may replace the ID
         reply = self._holder.take(lock, waits=waits)
         is_granted = reply.blocker is None
         if self._ordinary.is_lost(key):  # this request has found that the lease has expired
@@ -196,8 +194,8 @@ class DelegatingHolder:
                 self._holder.give_up(lock)
             raise errors.Fenced(NOT_RELEASED)
         if is_granted:
-            self._ordinary.add(key, [range_of(lock)], Sessions(session), asked_as)
-        elif key.is_flock:  # as in `_take_delegated`
+            self._ordinary.add(key, [range_of(lock)], Sessions(session), id_before_request)
+        elif key.is_flock:  # a failed change between shared and exclusive drops the old lock
             self._ordinary.remove(key, range_of(lock))
         return reply
 
@@ -211,7 +209,7 @@ class DelegatingHolder:
             self._usage.note_contention(key)
 
     def leave(self, lock: FileLock) -> None:
-        """Try to leave the queue for a lock."""
+        """Try to leave the masters' queue for a lock."""
         self._holder.leave(lock)
 
     def following(self, on_turn: Callable[[FileLock], None]) -> AbstractContextManager[None]:
@@ -221,7 +219,7 @@ class DelegatingHolder:
     # --- revalidating the file of a new lock ----------------------------------------------------------------
 
     def revalidation(self, lock: FileLock) -> Callable[[], None] | None:
-        """Return None if the file of a new lock needs no revalidation, and otherwise a function to call after it.
+        """Return a function to call after revalidating the file of a new lock, or None if that is not needed.
 
         To *revalidate* a file is to update the mount's caches of it, so that a new holder sees what the previous one
         wrote. Under a delegation, that is needed once each time the file goes from unlocked to locked.
@@ -234,14 +232,14 @@ class DelegatingHolder:
 
         def mark_done() -> None:
             held.is_revalidated = True  # until the next lock on the unlocked file
-            held.was_revalidated = True  # until the delegation ends
+            held.was_ever_revalidated = True  # until the delegation ends
 
         return mark_done
 
-    def may_follow_others(self, lock: FileLock) -> bool:
+    def may_have_been_held_elsewhere(self, lock: FileLock) -> bool:
         """Return whether another client may have held a new lock since this mount last revalidated its file."""
         held = self._delegations.get(key_of(lock))
-        return held is None or not held.was_revalidated
+        return held is None or not held.was_ever_revalidated
 
     # --- unlocking ------------------------------------------------------------------------------------------
 
@@ -252,8 +250,8 @@ class DelegatingHolder:
         with self._delegate.locked(key) as held:
             if held is not None:
                 self._unlock_delegated(held, lock)
-        if held is not None:
-            self._delegate.recover()  # this may have been the last lost lock
+        if held is not None:  # this may have been the last lost lock
+            self._delegate.recover()  # it takes the mutex of each delegation, so it runs outside the block
         elif not self._ordinary.is_lost(key) or self._masters_may_have(lock):  # a lost lock needs no request
             self._holder.give_up(lock)
             if lock.start == 0 and lock.end == LOCK_END:
@@ -274,7 +272,7 @@ class DelegatingHolder:
         if is_returning:
             note.unlocks += (lock,)
         # While data that was written under the lock may be uncommitted, its commits must keep the fencing token.
-        note.has_dirty_data = self._delegate.is_id_rejected or self._files.has_failed_commits(held.scope)
+        note.has_dirty_data = self._delegate.is_id_rejected or self._files.is_dirty_or_failed(held.scope)
         self._delegate.set_locks(held, remaining)
         if len(remaining) >= m.DELEGATED_LOCKS_MAX:  # the unlock has split a lock
             with suppress(errors.DfsError):  # the background thread continues a failed return

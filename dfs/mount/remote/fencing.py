@@ -100,7 +100,7 @@ def protects(may_write: Callable[[int], bool], lock: Scope, change: Scope) -> bo
 class DirtyFiles(Protocol):
     """What the locks need from the open files of the mount, whose uncommitted data may depend on a lock."""
 
-    def has_failed_commits(self, scope: Scope) -> bool:
+    def is_dirty_or_failed(self, scope: Scope) -> bool:
         """Return whether the file of a lock is dirty, or the last commit of a file that depends on it has failed."""
 
     def commit_inode(self, inode: int) -> None:

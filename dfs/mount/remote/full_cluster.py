@@ -26,8 +26,8 @@ class FullCluster(Interceptor):
     """Repeats `Allocate` requests in place of the library's own retries. Thread-safe."""
 
     def __init__(self) -> None:
-        self._refused_s = math.inf  # since when the cluster has had no room; infinite after a success or while freeing
-        self._freeing_s = -math.inf  # when the leader last said that it was freeing space
+        self._full_since_s = math.inf  # infinite after a success, or while space is being freed
+        self._last_freeing_s = -math.inf  # when the leader last said that it was freeing space
 
     def wrap_ask(self, ask: Ask) -> Ask:
         def ask_or_allocate[T: m.Message](
@@ -44,12 +44,13 @@ class FullCluster(Interceptor):
                     if not is_patient:  # the caller wants no retries either
                         raise
                     is_full = self._record_refusal(error, is_write_back=message.is_write_back)
-                    if is_full or error.retry is not Retry.SAME:  # the latter: repeating the request cannot help
+                    can_retry = error.retry is Retry.SAME
+                    if is_full or not can_retry:
                         raise
                     if self._extended(deadline, latest).remaining_s() <= 2 * PAUSE_S:  # too short to pause and ask
                         raise
                 else:
-                    self._refused_s = math.inf
+                    self._full_since_s = math.inf
                     return answer
                 time.sleep(PAUSE_S)
 
@@ -58,21 +59,21 @@ class FullCluster(Interceptor):
     def _extended(self, deadline: Deadline, latest: Deadline) -> Deadline:
         """Extend a deadline while space is being freed, but not beyond `latest`.
 
-        All threads share `_freeing_s`, so one that has used up its deadline behind another is extended too.
+        All threads share `_last_freeing_s`, so one that has spent its deadline waiting for another is extended too.
         """
-        extended_s = min(self._freeing_s + EXTENSION_S, latest.at_s)
+        extended_s = min(self._last_freeing_s + EXTENSION_S, latest.at_s)
         return Deadline(max(deadline.at_s, extended_s))
 
     def _record_refusal(self, error: DfsError, *, is_write_back: bool) -> bool:
         """Record a failed allocation. Return whether the cluster has now had no room for `CONFIRM_S`."""
         is_freeing = error.details.get(errors.SPACE) == errors.SPACE_FREEING
         if is_freeing and not is_write_back:
-            self._refused_s = math.inf
-            self._freeing_s = time.monotonic()
+            self._full_since_s = math.inf
+            self._last_freeing_s = time.monotonic()
             return False
         has_no_room = is_out_of_space(error) or (is_write_back and isinstance(error, NotEnoughServers))
         if not has_no_room:
             return False
         now_s = time.monotonic()
-        self._refused_s = min(self._refused_s, now_s)
-        return now_s - self._refused_s >= CONFIRM_S
+        self._full_since_s = min(self._full_since_s, now_s)
+        return now_s - self._full_since_s >= CONFIRM_S

@@ -35,7 +35,7 @@ class HeldDelegation:
     confirmed_s: float = field(default_factory=time.monotonic)  # when the masters last confirmed that it is valid
     # Whether the mount's caches of the file have been updated for a lock; see `DelegatingHolder.revalidation`.
     is_revalidated: bool = False  # since the last confirmation
-    was_revalidated: bool = False  # at any time under this delegation
+    was_ever_revalidated: bool = False  # at any time under this delegation
     # The sessions (see setsid(2)) of the processes that have locked since `is_in_use` was last false. Their changes
     # fail if the locks are lost (dfs.mount.remote.fencing). `UNKNOWN` matches every session.
     sessions: Sessions = field(default_factory=lambda: Sessions(UNKNOWN))

@@ -38,14 +38,14 @@ class OpenFileLease:
     ) -> None:
         """`holder` is the ID of the mount. `unlinked` holds the nodes that the mount has deleted."""
         self._client = client
-        self._holder = holder
+        self._mount_id = holder
         self._open_nodes = open_nodes
         self._unlinked = unlinked
         self._has_ended = Event()
-        self._is_due = Event()  # wakes the thread
+        self._wakeup = Event()
         self._reporting = threading.Lock()  # keeps the reports of retained files in order
-        self._may_retain = False  # the last list that the masters have from this mount may not be empty
-        self._reported: set[int] = set()  # the inodes of the deleted open files at the last report
+        self._masters_may_retain = False  # their last list of retained files from this mount may not be empty
+        self._reported_deleted: set[int] = set()  # the inodes of the deleted open files at the last report
 
     def start(self, *, is_renewed: bool) -> None:
         """Start the background thread.
@@ -53,17 +53,17 @@ class OpenFileLease:
         `is_renewed` is False in a daemon that takes over from another. It renews the lease immediately, and assumes
         that the masters retain files for its predecessor.
         """
-        self._may_retain = not is_renewed
+        self._masters_may_retain = not is_renewed
         pause_s = RENEW_S if is_renewed else 0.0
         threading.Thread(target=self._run, args=(pause_s,), name="dfs-mount-lease", daemon=True).start()
 
     def close(self) -> None:
-        """Stop renewing."""
+        """Stop renewing. Unlike after `end`, the masters keep the retained files."""
         self._has_ended.set()
-        self._is_due.set()
+        self._wakeup.set()
 
     def end(self) -> None:
-        """Stop renewing, and let the masters release the deleted files when the lease expires."""
+        """Stop renewing, and withdraw the retained files, so that the masters release them when the lease expires."""
         self.close()
         if self._reporting.acquire(timeout=END_TIMEOUT_S):
             try:
@@ -74,11 +74,11 @@ class OpenFileLease:
 
     def note_deletion(self) -> None:
         """Report soon if an open file has lost its name, because the machine may be suspended at any time."""
-        if self._unlinked and not self._is_due.is_set():
-            self._is_due.set()
+        if self._unlinked and not self._wakeup.is_set():
+            self._wakeup.set()
 
     def renew(self) -> None:
-        """Report the open files once."""
+        """Send both reports."""
         inodes = [node.inode for node in self._open_nodes() if not node.is_in_snapshot]
         report_size = m.OPEN_INODES_MAX
         for start in range(0, max(len(inodes), 1), report_size):  # an empty report renews the lease too
@@ -100,29 +100,29 @@ class OpenFileLease:
             others = {node.inode for node in self._open_nodes() if not node.is_in_snapshot} - deleted
             inodes = (*deleted, *others)[: m.OPEN_INODES_MAX]
             self._send_retained(inodes, timeout_s=RENEW_S)
-            self._reported = deleted
+            self._reported_deleted = deleted
 
     def _send_retained(self, inodes: tuple[int, ...], timeout_s: float) -> None:
         """Replace the list of retained files. An empty list is sent only if the masters may have another."""
         assert self._reporting.locked()
-        if inodes or self._may_retain:
-            self._may_retain = True  # in case the call fails with an unknown outcome
-            self._client.keep_open(inodes, timeout_s, self._holder)
-            self._may_retain = bool(inodes)
+        if inodes or self._masters_may_retain:
+            self._masters_may_retain = True  # in case the call fails with an unknown outcome
+            self._client.keep_open(inodes, timeout_s, self._mount_id)
+            self._masters_may_retain = bool(inodes)
 
     def _run(self, pause_s: float) -> None:
         """Renew the lease periodically, first after `pause_s`. In between, report newly deleted open files."""
         due_s = time.monotonic() + pause_s
         while True:
-            self._is_due.wait(due_s - time.monotonic())
-            self._is_due.clear()
+            self._wakeup.wait(due_s - time.monotonic())
+            self._wakeup.clear()
             if self._has_ended.is_set():
                 return
             try:
                 if time.monotonic() >= due_s:
                     self.renew()
                     due_s = time.monotonic() + RENEW_S
-                elif self._deleted_open_inodes().issubset(self._reported):  # woken by the deletion of another file
+                elif self._deleted_open_inodes().issubset(self._reported_deleted):  # there is nothing new to report
                     self._has_ended.wait(CHECK_GAP_S)
                 else:
                     self._report_retained()

@@ -13,7 +13,7 @@ steps:
    `note_rejection` (through `DelegatingHolder`), which sets `is_id_rejected`.
 2. `return_unrevoked` tries to return each delegation. The masters still take back those that they have not revoked,
    whose locks thus survive. The others get `is_revoked`, and their locks are *lost*.
-3. Once the processes have released all lost locks, `_start_over` discards the dirty data that may have been written
+3. Once the processes have released all lost locks, `_replace_id` discards the dirty data that may have been written
    under them, and takes a new ID.
 
 Each delegation is recorded in the handover state. The next daemon returns those that it finds there.
@@ -225,7 +225,7 @@ class LockDelegate:
             self._request(held)
 
     def _request(self, held: HeldDelegation) -> None:
-        """Ask the masters for a delegation. After an unknown outcome, this raises and the thread returns it."""
+        """Ask the masters for a delegation. After an unknown outcome, raise; the background thread then returns it."""
         is_new = self._is_id_new
         self._is_id_new = False
         try:
@@ -251,18 +251,18 @@ class LockDelegate:
             self._files.commit_inode(key.inode)
         assert note.returned is not None, "it is returning"
         locks = tuple(file_lock_of(key, lock) for lock in note.returned)
-        holder_id = self._holder.id  # the request may replace it
+        id_before_request = self._holder.id  # the request may replace the ID
         self._calls.give_back(note.delegate, note.delegation, locks)
-        self._make_ordinary(held, holder_id)
+        self._make_ordinary(held, id_before_request)
         self._drop(held)
 
-    def _make_ordinary(self, held: HeldDelegation, asked_as: bytes) -> None:
+    def _make_ordinary(self, held: HeldDelegation, id_before_request: bytes) -> None:
         """Record the locks of a returned delegation as ordinary ones, and send the unlocks since the return began."""
         note = held.note
         key = held.key
         for unlock in note.unlocks:  # an earlier daemon may have recorded these locks as ordinary ones already
             self._ordinary.remove(key, range_of(unlock))
-        self._ordinary.add(key, note.locks, held.sessions, asked_as)
+        self._ordinary.add(key, note.locks, held.sessions, id_before_request)
         for unlock in note.unlocks:
             self._holder.give_up(unlock)
 
@@ -284,10 +284,10 @@ class LockDelegate:
                 self.is_id_rejected = True
 
     def recover(self) -> bool:
-        """If the ID is rejected, take steps 2 and 3 as far as possible. Return whether the ID is valid now."""
+        """If the ID is rejected, try steps 2 and 3 of the module docstring. Return whether the ID is valid now."""
         if not self.is_id_rejected:
             return True
-        return self.return_unrevoked() and self._start_over()
+        return self.return_unrevoked() and self._replace_id()
 
     def return_unrevoked(self) -> bool:
         """If the ID is rejected, end the delegations that are not revoked. Return False if a request has failed."""
@@ -321,7 +321,7 @@ class LockDelegate:
             if self._has_ended.wait(PAUSE_MIN_S):
                 return
 
-    def _start_over(self) -> bool:
+    def _replace_id(self) -> bool:
         """Forget the revoked delegations and take a new ID. Return False if a process still holds a lost lock."""
         with self._id_mutex:
             if not self.is_id_rejected:

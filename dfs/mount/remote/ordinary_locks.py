@@ -75,8 +75,8 @@ class OrdinaryLocks(HolderListener):
         # The previous daemon's lock owners for which an unlock will still come. Only their locks are taken over: a lost
         # lock that nobody releases would block writes forever. While this is not empty, `_files` may be incomplete. The
         # holder's first renewal fetches the list of locks from the masters and calls `on_resume`, which empties it.
-        self._inherited: set[OwnerKey] = {(note.inode, note.is_flock, note.owner) for _, note in handover.lock_owners()}
-        self._inherited.update(owner_key(lock) for _, lock in handover.deferred_unlocks())
+        self._inherited_owners = {(note.inode, note.is_flock, note.owner) for _, note in handover.lock_owners()}
+        self._inherited_owners.update(owner_key(lock) for _, lock in handover.deferred_unlocks())
         holder.listener = self
         if (previous_id := handover.lock_holder()) is not None:
             self._resume(previous_id)
@@ -87,7 +87,7 @@ class OrdinaryLocks(HolderListener):
         valid_owners: list[OwnerKey] = []
         for record, note in self._handover.held_locks():
             inode, is_flock = note.key
-            locks = tuple(lock for lock in note.locks if (inode, is_flock, lock.owner) in self._inherited)
+            locks = tuple(lock for lock in note.locks if (inode, is_flock, lock.owner) in self._inherited_owners)
             if not locks:
                 self._handover.records.drop([record.slot])
                 continue
@@ -114,13 +114,12 @@ class OrdinaryLocks(HolderListener):
     def token(self, change: Scope, is_protected: Protects) -> tuple[bytes, bool]:
         """Return the fencing token for a change, and whether a lock on which it depends is lost.
 
-        A `Scope` is a file and a set of process sessions. `is_protected` takes the scopes of a lock and a change, and
-        says whether the change depends on the lock. The token is b"" if it depends on none. The ID of a lost lock takes
-        precedence. If the lease may have expired, as after a suspend or a restart, this waits briefly for its renewal.
+        `is_protected(lock, change)` says whether the change depends on a lock. The token is b"" if it depends on none.
+        If the lease may have expired, as after a suspend or a restart, this waits briefly for its renewal.
         """
-        if not self._files and not self._inherited:
+        if not self._files and not self._inherited_owners:
             return b"", False
-        if self._inherited or any(is_protected(file.scope, change) for file in tuple(self._files.values())):
+        if self._inherited_owners or any(is_protected(file.scope, change) for file in tuple(self._files.values())):
             self._holder.await_renewal()
         with self._lock:
             holder_ids = {file.holder_id for file in self._files.values() if is_protected(file.scope, change)}
@@ -129,16 +128,16 @@ class OrdinaryLocks(HolderListener):
             return min(lost_ids), True  # any of them gets the mutation rejected
         return min(holder_ids, default=b""), False  # the set has at most the current ID
 
-    def add(self, key: LockKey, locks: Iterable[Lock], sessions: Sessions, asked_as: bytes) -> None:
-        """Record new locks. `asked_as` is the ID that the holder had before it requested them.
+    def add(self, key: LockKey, locks: Iterable[Lock], sessions: Sessions, id_before_request: bytes) -> None:
+        """Record new locks.
 
-        A lock can be granted, then lost, and `on_replace` can run, all before this call. The ID then differs from
-        `asked_as`, and the holder has forgotten the lock.
+        A lock can be granted, then lost, and `on_replace` can run, all before this call. The holder ID then differs
+        from `id_before_request`, and the holder has forgotten the lock.
         """
         with self._lock:
             for lock in locks:
                 file = self._get_or_add(key)
-                has_new_id = asked_as != self._holder_id
+                has_new_id = id_before_request != self._holder_id
                 if has_new_id and not self._holder.may_have(key.inode, lock.owner, is_flock=key.is_flock):
                     file.holder_id = _NO_HOLDER  # marks the file's locks as lost
                 file.scope.sessions.update(sessions)
@@ -202,13 +201,13 @@ class OrdinaryLocks(HolderListener):
             self._holder_id = holder
 
     def on_resume(self, locks: Sequence[FileLock], owed: Sequence[FileLock]) -> None:
-        """Add the locks that the previous daemon was granted, but did not live to record.
+        """Add the locks that the previous daemon was granted, but had not recorded when it ended.
 
         `locks` are all that the masters list. `owed` are the unlocks that have not reached them, and are subtracted.
         """
         with self._lock:
-            inherited = self._inherited
-            self._inherited = set()
+            inherited = self._inherited_owners
+            self._inherited_owners = set()
             recorded = set(self._files)
             for lock in locks:
                 key = key_of(lock)

@@ -92,7 +92,7 @@ class OutageWaits(Interceptor):
     def __init__(self, timeout_s: float) -> None:
         self._timeout_s = timeout_s
         self.is_hard = False  # the mount option `hard`
-        self.callers: dict[int, int] = {}  # the unanswered FUSE requests, by ID: the thread ID of the program
+        self.callers: dict[int, int] = {}  # the calling thread of each unanswered FUSE request, by request ID
         self.current = _PerThread()
         self._lock = threading.Lock()
         self._waiting_count = 0
@@ -118,16 +118,17 @@ class OutageWaits(Interceptor):
             self.current.request = request
 
     def repeat[**P, R](self, step: Callable[P, R], *arguments: P.args, **options: P.kwargs) -> R:
-        """Run a step that is safe to repeat after any error. The calls in it do not wait; the step starts again.
+        """Run a step that is safe to repeat after any error, and start it again for as long as an outage lasts.
 
-        A commit needs that, because the masters do not keep its chunks through a long outage.
+        The individual calls in the step do not wait out the outage. A commit must start again as a whole, because the
+        masters do not keep its chunks through a long outage.
         """
         request = self.current.request
         self.current.request = _NO_REQUEST  # as `suspended`, which is slower
         try:
             return step(*arguments, **options)
         except DfsError as error:
-            return self._wait(request, error, lambda: step(*arguments, **options))
+            return self._wait_out(request, error, lambda: step(*arguments, **options))
         finally:
             self.current.request = request
 
@@ -145,7 +146,7 @@ class OutageWaits(Interceptor):
                 return ask(message, reply, deadline, is_patient=is_patient)
             except DfsError as error:
                 request = _NO_REQUEST if isinstance(message, _FEED) else self.current.request
-                return self._wait(
+                return self._wait_out(
                     request,
                     error,
                     attempt=lambda: ask(message, reply, self._deadline(), is_patient=is_patient),
@@ -161,7 +162,7 @@ class OutageWaits(Interceptor):
             try:
                 return change(build, reply, deadline)
             except DfsError as error:
-                return self._wait(
+                return self._wait_out(
                     self.current.request,
                     error,
                     attempt=lambda: change(build, reply, self._deadline()),
@@ -178,7 +179,7 @@ class OutageWaits(Interceptor):
         assert isinstance(message, m.Mutation), "only mutations are sent"
         attempts = _Attempts(send, message, timeout_s=self._timeout_s, sent_s=sent_s)
         try:
-            reply, was_resent = self._wait(self.current.request, error, attempts.send_again, attempts.may_repeat)
+            reply, was_resent = self._wait_out(self.current.request, error, attempts.send_again, attempts.may_repeat)
         except DfsError as last_error:
             if attempts.is_in_doubt:  # the last error alone may suggest that nothing was applied
                 last_error.details[errors.MAY_HAVE_HAPPENED] = "yes"
@@ -188,7 +189,7 @@ class OutageWaits(Interceptor):
     def _deadline(self) -> Deadline:
         return Deadline.after(self._timeout_s)
 
-    def _wait[R](
+    def _wait_out[R](
         self,
         request: int,
         error: DfsError,
@@ -217,7 +218,7 @@ class OutageWaits(Interceptor):
             del error
 
     def _begin_wait(self, error: DfsError, caller: int) -> None:
-        """Count a waiting thread, and log the outage unless that was done recently."""
+        """Increment `_waiting_count`, and log the outage unless that was done recently."""
         with self._lock:
             self._waiting_count += 1
             now_s = time.monotonic()
