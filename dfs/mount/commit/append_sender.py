@@ -87,7 +87,7 @@ class AppendSender:
     def _append_once(self, data: bytes) -> None:
         layers = self._layers
         asked_s = time.monotonic()
-        is_record = self._is_record(len(data))
+        is_record = self._should_send_as_record(len(data))
         try:
             status = self._append_record(data) if is_record else None
             if status is None:
@@ -101,12 +101,12 @@ class AppendSender:
         with layers.lock:
             self._performer.report(machine.AppendsStored(status=status, is_record=is_record))
         if is_record:
-            self._touch()
+            self._update_mtime()
         else:
             self._services.nodes.cache_change(self._node, status, asked_s)
 
-    def _is_record(self, size: int) -> bool:
-        """Return whether to send data as a record. An unanswered attempt must be sent again as it was."""
+    def _should_send_as_record(self, size: int) -> bool:
+        """Choose the form of an append. An unanswered attempt must be sent again in the same form."""
         if self._layers.appended.record is not None:
             return True
         if self._calls.is_unanswered:
@@ -174,7 +174,7 @@ class AppendSender:
         layers = self._layers
         appenders = self._services.appenders
         try:
-            return appenders.append(file, data, self._save_record, self._base.require_not_lost)
+            return appenders.append(file, data, self._save_record_id, self._base.require_not_lost)
         except DfsError as error:
             if error.may_have_happened:
                 raise
@@ -186,13 +186,13 @@ class AppendSender:
                 self._performer.journal.save_state()  # or the next daemon would send it as a record too
             return None
 
-    def _save_record(self, identity: bytes, sequence: int) -> None:
+    def _save_record_id(self, identity: bytes, sequence: int) -> None:
         """Record the ID under which a record is about to be sent, so that a retry or a successor uses the same."""
         with self._layers.lock:
             self._layers.appended.record = identity, sequence
             self._performer.journal.save_state()
 
-    def _touch(self) -> None:
+    def _update_mtime(self) -> None:
         """Update the mtime of a file with an open tail, whose records the masters do not see. Rate-limited.
 
         An explicit time would seal the tail, so the masters use their own clock.

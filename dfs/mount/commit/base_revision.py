@@ -43,7 +43,7 @@ class BaseRevision:
 
     @property
     def is_rejected(self) -> bool:
-        """Whether the base was rejected at its write-back, or the uncommitted changes may depend on one that was."""
+        """Whether the masters have rejected the base, or another change on which the uncommitted ones may depend."""
         write_back = self._services.client.write_back
         if write_back.is_rejected(self._layers.base.version):
             return True

@@ -35,7 +35,7 @@ class DepartedPods:
         self._base = base
         self._performer = performer
         self._appends = appends
-        self.inherited_ns = 0  # no later than the last write that an earlier daemon has received
+        self.inherited_ns = 0  # a lower bound for the time of the last write that an earlier daemon has received
 
     @property
     def _written_ns(self) -> int:

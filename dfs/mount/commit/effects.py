@@ -112,7 +112,7 @@ class ForgetPages(Effect, frozen=True):
 
 
 class ShowQueuedMtime(Effect, frozen=True):
-    """Show the mtime that a program has set again. It was hidden while the file's data could not be stored."""
+    """Stop hiding the mtime that a program has set. It was hidden while the file's data could not be stored."""
 
 
 # --- the handover state ---------------------------------------------------------------------------------------------

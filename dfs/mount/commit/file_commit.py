@@ -3,9 +3,13 @@
 A commit starts at close or fsync, after `COMMIT_AFTER_S`, or when a chunk or the memory limit is full. With
 close=async, a request may succeed by entering the write-back queue (dfs.mount.write_back).
 
-This module does not change the buffered data. It passes what happens to `report`, which enters the next state of
+The file's *layers* are its *base*, the committed revision, and the uncommitted changes on top of it. A commit *freezes*
+the changes that it sends, so that programs can go on writing. If the changes can never be applied to the base, as after
+a restore of the masters, the file becomes *stale*: a copy of the changes is saved, and its handles fail.
+
+This module does not change the buffered data. It passes each event to `report`, which enters the next state of
 dfs.mount.commit.machine and performs the effects, such as freezing or dropping changes. `report` requires the lock of
-the layers. dfs.mount.commit defines the terms.
+the layers. dfs.mount.commit defines the other terms.
 """
 
 import stat
@@ -49,10 +53,7 @@ class UpdateBase(Protocol):
 
 
 class Commit:
-    """Runs all commits of one open file. Thread-safe.
-
-    `lock` admits one commit at a time. It is taken before the lock of the layers, never after it.
-    """
+    """Thread-safe. `lock` admits one commit at a time, and is always taken before the lock of the layers."""
 
     def __init__(
         self,
@@ -69,8 +70,8 @@ class Commit:
         self.layers = layers
         self.update_base = update_base
         self._client = services.client
-        self._calls = services.handover.calls  # records the calls to the masters, for a repeat under the same IDs
-        self._scope = scope
+        self._call_journal = services.handover.calls  # lets a retry repeat calls to the masters under the same IDs
+        self._scope = scope  # tells on which file locks the changes depend
         self.base = BaseRevision(services, node, layers, scope)  # checks the base with the masters, and saves copies
         performer = Performer(services, node, layers, reader=reader, base=self.base, scope=scope)
         self._performer = performer
@@ -87,7 +88,7 @@ class Commit:
         """Continue the commit of the previous daemon."""
         self.report(machine.Resumed(state_of(record, is_outdated=self.services.handover.is_outdated)))
         self.base.tail_serial = record.tail_serial
-        # The record has the time of a write, or else at least one that precedes the writes.
+        # If the record has no time of a write, the ctime of the base serves as a lower bound.
         self._pods.inherited_ns = (record.mtime_us or record.status.ctime_us) * 1000
 
     @property
@@ -104,7 +105,7 @@ class Commit:
             raise lost_error(self.node.shown_path)
 
     def yielding(self) -> Yielding | None:
-        """Return to which later revisions of other clients the changes give way. See `rules.yielding`."""
+        """Return which revisions of other clients would supersede the changes, or None if all are merged with them."""
         assert self.layers.lock.locked()
         is_orphaned = self.services.handover.is_unmounted or self._pods.has_writer_left()
         return rules.yielding(self.state, self.layers, is_orphaned=is_orphaned)
@@ -119,10 +120,10 @@ class Commit:
         return self.layers.is_dirty
 
     def run(self, access: NewAttributes | None = None) -> bool:
-        """Commit all earlier changes, if possible together with a change of `access`. Return whether it was included.
+        """Commit all earlier changes, or raise. On a `hard` mount, repeat the attempt for as long as an outage lasts.
 
-        `access` is a chmod, a chown or the like. It is not kept for a retry. On a `hard` mount, the attempt is repeated
-        for as long as an outage lasts.
+        `access` is a chmod, a chown or the like, to be sent with the data if possible. Return whether it was sent. It
+        is not kept for a retry.
         """
         with self.lock:
             self.require_usable()
@@ -132,10 +133,10 @@ class Commit:
                 if not _is_truncation_too_old(error):
                     self._raise_if_lost(error)
                     raise
-                if not self._relax_truncation():
-                    self._become_stale()  # the changes cannot be applied without a guess
-                    raise
-                return self.run(access)  # a truncation is relaxed only once
+                if self._relax_truncation():  # at most once, so the recursion ends
+                    return self.run(access)
+                self._become_stale()  # a guess could keep old bytes, or overwrite another client's append
+                raise
 
     def _raise_if_lost(self, error: DfsError) -> None:
         """If a lost base is the cause of an error, become stale and raise that instead."""
@@ -145,7 +146,7 @@ class Commit:
             self.require_usable()
 
     def run_quietly(self, work: Callable[[], None] | None = None) -> bool:
-        """Commit, or do only `work`, and return whether that succeeded. After a failure the file stays dirty."""
+        """Call `work`, by default `run`, and log any error instead of raising it. Return whether it succeeded."""
         try:
             with self.lock:
                 (work or self.run)()
@@ -157,7 +158,7 @@ class Commit:
         return False
 
     def start_chunk(self) -> None:
-        """Start committing a full chunk while the program writes on. Wait for the previous chunk first."""
+        """Start a background commit of the dirty ranges if they fill a chunk. Wait for the previous chunk first."""
         with self.lock:
             self.finish_frozen()
             with self.layers.lock:
@@ -167,7 +168,7 @@ class Commit:
         self.services.background.submit(self.run_quietly, self._commit_frozen)
 
     def finish_frozen(self) -> None:
-        """Commit only the ranges that are frozen already."""
+        """Commit only the ranges that are frozen already. Like `run`, outlast an outage on a `hard` mount."""
         self._client.waits.repeat(self._commit_frozen)
 
     # --- the requests of a commit ---------------------------------------------------------------------------
@@ -178,15 +179,17 @@ class Commit:
         with layers.lock:
             self.report(machine.Started())
         if self._pods.has_writer_left():
-            with self._preparing():
-                has_successor = self._pods.has_successor()
-            if has_successor:
-                self._pods.save_and_drop()  # what another pod has written here meanwhile is committed below
-        if self.state.is_outdated and not self._confirm_saved_state():  # another daemon may have committed them
-            self._become_stale()  # the changes are in a copy, which is reported, so nothing is left to fail
-            return False
+            self._give_way_to_successor_pod()  # what another pod has written here meanwhile is committed below
+        if self.state.is_outdated:
+            # The changes were loaded from disk, and another daemon may have committed them since they were saved. Only
+            # an unchanged revision rules that out.
+            if layers.is_dirty and not self.base.has_revision(revision_of(layers.base)):
+                self._become_stale()  # this saves and reports a copy, so there is no error to raise
+                return False
+            with layers.lock:
+                self.report(machine.SavedStateConfirmed())
         if self.state.is_over_quota:
-            self._check_room()
+            self._check_quota()
 
         self._commit_frozen()  # what an earlier attempt has left
         with layers.lock:
@@ -207,30 +210,22 @@ class Commit:
         self.count += 1
         return access is not None
 
-    def _confirm_saved_state(self) -> bool:
-        """Return whether changes from a saved copy of the handover state are certainly uncommitted, if there are any.
+    def _give_way_to_successor_pod(self) -> None:
+        """Move the changes of a Kubernetes pod that has left to a copy, if another pod has taken over its volume."""
+        with self._preliminary_request():
+            has_successor = self._pods.has_successor()
+        if has_successor:
+            self._pods.save_and_drop()
 
-        They are if the file still has the revision that the copy has recorded.
-        """
-        layers = self.layers
-        if layers.is_dirty and not self.base.has_revision(revision_of(layers.base)):
-            return False
-        with layers.lock:
-            self.report(machine.SavedStateConfirmed())
-        return True
-
-    def _check_room(self) -> None:
-        """Raise if the quota is still full, before the data is uploaded again.
-
-        The chunks of refused commits count against an access key's quota.
-        """
+    def _check_quota(self) -> None:
+        """Raise if the quota is still full. Uploading in vain would add chunks that count against a key's quota."""
         layers = self.layers
         with layers.lock:
             base = layers.base
             size = layers.dirty.size if layers.has_ranges else 0
             appended_size = len(layers.appended.data)
             yields = self.yielding() if layers.has_ranges else None
-        with self._preparing():
+        with self._preliminary_request():
             self.services.committer.check_room(self.node.path, base, size, appended_size, yields=yields)
 
     def _commit_frozen(self, access: NewAttributes | None = None) -> None:
@@ -243,7 +238,7 @@ class Commit:
 
     def _clear_set_ids(self) -> None:
         """Clear the stored set-id bits. For an access key, which may be denied that, the masters clear them."""
-        with self._preparing(), suppress(AccessDenied, *GONE):
+        with self._preliminary_request(), suppress(AccessDenied, *GONE):
             asked_s = time.monotonic()
             status = self._client.lookup(self.node.path)
             self.update_base(status, asked_s)
@@ -258,13 +253,13 @@ class Commit:
             self.report(machine.SetIdsMarked(must_clear=False))
 
     def _send_queued_attributes(self) -> None:
-        """Commit the attributes that no data has taken along."""
+        """Commit the queued attributes, such as an mtime, that were not sent with the data."""
         layers = self.layers
         new = layers.new
         if new == NOTHING_NEW:
             return
         try:
-            with self._calls.unrecorded(), changing(self._scope):
+            with self._call_journal.unrecorded(), changing(self._scope):
                 status = send_attributes(self._client, self.services.nodes, self.node, new)
         except DfsError as error:
             with layers.lock:
@@ -276,10 +271,10 @@ class Commit:
         self.update_base(status)
 
     @contextmanager
-    def _preparing(self) -> Iterator[None]:
-        """Run a step that precedes the data. Its failure is that of the commit."""
-        with self._calls.unrecorded(), changing(self._scope):
-            is_guarded = bool(self._client.delegations.fence())
+    def _preliminary_request(self) -> Iterator[None]:
+        """Run an idempotent request that precedes the data. Report its failure as a failure of the commit."""
+        with self._call_journal.unrecorded(), changing(self._scope):
+            is_guarded = bool(self._client.delegations.fence())  # the writers hold a file lock
             try:
                 yield
             except DfsError as error:
@@ -288,9 +283,9 @@ class Commit:
                 raise
 
     def _relax_truncation(self) -> bool:
-        """Let a truncation remove what it can if no writer is left to get an error. Return whether to try again."""
+        """Allow a delayed truncation to leave some old bytes, if no writer can get an error. Return whether it may."""
         with self.layers.lock:
-            if not rules.may_truncate_inexactly(self.state, self.layers) or self.services.has_writers(self.node):
+            if not rules.may_relax_truncation(self.state, self.layers) or self.services.has_writers(self.node):
                 return False
             self.report(machine.TruncationRelaxed())
             return True
@@ -303,7 +298,7 @@ class Commit:
             self._become_stale()
 
     def _become_stale(self) -> None:
-        """Save a copy of the changes, and become stale."""
+        """Save a copy of the changes, and drop them. If the copy fails, the file returns to its previous phase."""
         layers = self.layers
         with self.lock:
             with layers.lock:
@@ -327,9 +322,10 @@ class Commit:
             self.services.on_stale(self.node)
 
     def cancel_rewrite(self, refusal: QuotaExceeded) -> None:
-        """Keep the stored content if its truncation is uncommitted, because only a part of the new one would follow.
+        """Drop an uncommitted `O_TRUNC` and the data after it, because a quota refuses the rest of the new content.
 
-        That part is dropped. No `close` or `fsync` has succeeded for it, and all later calls of its writers fail.
+        The file keeps its old content. No `close` or `fsync` has succeeded for the dropped data, and all later calls of
+        its writers fail.
         """
         with self.lock:
             with self.layers.lock:
@@ -348,7 +344,7 @@ class Commit:
 
 
 def _is_truncation_too_old(error: DfsError) -> bool:
-    """Return whether the masters no longer have the edits with which they would merge a delayed truncation."""
+    """Return whether the masters can no longer tell the bytes that a delayed `O_TRUNC` removes from later ones."""
     return "too_late" in error.details
 
 

@@ -55,7 +55,7 @@ def _needs_merge(commit: Commit, later: FileStatus) -> bool:
 
 
 def settle(commit: Commit) -> None:
-    """Before a new change, finish a failed commit behind which a revision is ahead, or raise.
+    """Before a new change, finish a failed commit that keeps a later revision from becoming the base, or raise.
 
     `cp a f` has failed, another client has replaced `f`, and a program here now edits `f`. The edit must apply to the
     other client's file. If it joined the failed changes, it would go to the trash with them.

@@ -77,7 +77,7 @@ class Performer:
             self.report(result.then)
 
     def _perform(self, effect: Effect) -> None:
-        """Perform one effect. The cases are tried in order, so the frequent ones are here, and the others follow."""
+        """Perform an effect. The cases are tried in order, so the frequent ones come first."""
         layers = self._layers
         node = self._node
         match effect:
@@ -108,10 +108,9 @@ class Performer:
                 layers.restart_from(status)
                 self._reader.file = None
             case _:
-                self._perform_after_failure(effect)
+                self._perform_rare(effect)
 
-    def _perform_after_failure(self, effect: Effect) -> None:
-        """Perform the rarer effects on the buffers. A new effect can go into any of the three methods."""
+    def _perform_rare(self, effect: Effect) -> None:
         layers = self._layers
         node = self._node
         match effect:
@@ -202,7 +201,7 @@ class Performer:
         file = None
         if done.is_alone:
             if effect.overwrites is not None:
-                file = self._file_after(effect.overwrites, done.status)
+                file = self._reader_file_after(effect.overwrites, done.status)
             layers.keep_ctime(done.status)
         layers.release_frozen(effect.sent_attributes)
 
@@ -215,7 +214,7 @@ class Performer:
         self._set_base(done.status, file)
         self.journal.end_commit()
 
-    def _file_after(self, ranges: DirtyRanges, status: FileStatus) -> DfsFile | None:
+    def _reader_file_after(self, ranges: DirtyRanges, status: FileStatus) -> DfsFile | None:
         """Return a reader of the revision `status` that reuses the cached locations outside the committed `ranges`.
 
         Return None if those locations are not of the base, or if the file may have changed in other ways too.

@@ -25,7 +25,7 @@ log = get_logger(__name__)
 
 
 class RangeSender:
-    """A part of one `Commit`, which calls it for one attempt at a time."""
+    """A part of one `Commit`, which calls it for one attempt at a time, and passes it `Commit.yielding`."""
 
     def __init__(
         self,
@@ -37,7 +37,6 @@ class RangeSender:
         performer: Performer,
         yielding: Callable[[], Yielding | None],
     ) -> None:
-        """`yielding` is `Commit.yielding`."""
         self._services = services
         self._client = services.client
         self._calls = services.handover.calls
@@ -65,10 +64,9 @@ class RangeSender:
         )
         with layers.lock:
             self._performer.report(stored)
-            is_adopted = (
-                self._performer.state.history.stored_truncation is None
-            )  # see `RangesStored._must_repeat_truncation`
-        if is_adopted:
+            # The result becomes the base, unless it is a truncation that must be committed again with later data.
+            is_new_base = self._performer.state.history.stored_truncation is None
+        if is_new_base:
             self._services.nodes.cache_change(self._node, done.status, asked_s)
         if access is not None:
             self._node.acls = dict(done.status.xattrs)
@@ -86,11 +84,11 @@ class RangeSender:
                 saved_as = self._base.save_copy("superseded", changes.ranges, done.status.path)
                 log.error("mount_changes_superseded", path=done.status.path, saved_as=saved_as)
         except BaseException as error:
-            self._report_failed_ranges(error, is_guarded=is_guarded)
+            self._report_failure(error, is_guarded=is_guarded)
             raise
         return done
 
-    def _report_failed_ranges(self, error: BaseException, *, is_guarded: bool) -> None:
+    def _report_failure(self, error: BaseException, *, is_guarded: bool) -> None:
         """Report that the frozen ranges were not committed.
 
         Do not inline this. The error's traceback refers to the frame of `_store`, so an event in a variable there would

@@ -117,6 +117,7 @@ __all__ = [
 def step(state: State, event: Event, layers: Layers) -> Step:
     """Return the next state and the effects of an event. The arguments are not modified."""
     result = event.apply(state, layers)
+    # The mount lists the files that await a retry. No event has to maintain that list itself.
     if result.state.phase is state.phase or result.state.needs_retry == state.needs_retry:
         return result
     listing = effects.ListAsFailed() if result.state.needs_retry else effects.UnlistAsFailed()

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from dfs.errors import DfsError
 from dfs.mount.buffers.layers import Layers
 from dfs.mount.commit import effects
-from dfs.mount.commit.machine.transition import Event, Step, failed, with_base
+from dfs.mount.commit.machine.transition import Event, Step, expire_empty_revision, failed
 from dfs.mount.commit.state import Phase, State
 from dfs.mount.status import revision_of
 from dfs.net.parts import FileStatus
@@ -33,7 +33,7 @@ class AppendsStored(Event, frozen=True, kw_only=True):
 
     def apply(self, state: State, _layers: Layers) -> Step:
         adopt = effects.AdoptAppends(status=self.status, is_record=self.is_record)
-        return Step(with_base(state, self.status), (adopt,))
+        return Step(expire_empty_revision(state, self.status), (adopt,))
 
 
 class AppendsFailed(Event, frozen=True, kw_only=True):

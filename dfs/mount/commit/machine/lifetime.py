@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from dfs.mount.buffers.layers import Layers
 from dfs.mount.commit import effects, rules
-from dfs.mount.commit.machine.transition import Event, Step, continuing_rewrite, dropped, failed, succeeded
+from dfs.mount.commit.machine.transition import Event, Step, advance_rewrite_revision, dropped, failed, succeeded
 from dfs.mount.commit.state import Phase, State
 from dfs.net.parts import FileStatus
 
@@ -28,7 +28,7 @@ class WrittenDirectly(Event, frozen=True):
     status: FileStatus
 
     def apply(self, state: State, layers: Layers) -> Step:
-        return Step(continuing_rewrite(state, layers, self.status))
+        return Step(advance_rewrite_revision(state, layers, self.status))
 
 
 class SetIdsMarked(Event, frozen=True, kw_only=True):
@@ -85,10 +85,10 @@ class SavedStateConfirmed(Event, frozen=True):
 
 
 class Failed(Event, frozen=True, kw_only=True):
-    """A request of the attempt has failed that carried no data. `is_guarded`: the writers held a lock."""
+    """The attempt has failed in a request that carried no data."""
 
     error: BaseException
-    is_guarded: bool = False
+    is_guarded: bool = False  # the writers held a lock
 
     def apply(self, state: State, _layers: Layers) -> Step:
         return failed(state, self.error, is_guarded=self.is_guarded)

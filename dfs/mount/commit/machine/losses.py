@@ -30,7 +30,7 @@ class LostChangesSaved(Event, frozen=True, kw_only=True):
 
     def apply(self, state: State, layers: Layers) -> Step:
         assert state.phase is Phase.STALE, "nothing may have been written since the copy"
-        reports = () if self.is_rejected else _abandonment(self.phase_before, layers, has_writers=self.has_writers)
+        reports = () if self.is_rejected else _report_abandoned(self.phase_before, layers, has_writers=self.has_writers)
         return dropped(state, layers, before=reports, after=(effects.ForgetExtents(),))
 
 
@@ -44,9 +44,10 @@ class LostChangesNotSaved(Event, frozen=True):
 
 
 class GaveWay(Event, frozen=True, kw_only=True):
-    """A copy of a departed pod's changes is saved. They are dropped, unless another pod has written on meanwhile.
+    """A copy of the changes is saved, because the Kubernetes pod that made them has left (see `DepartedPods`).
 
-    Open handles remain usable, but report `error` once, because their data may have been among the changes.
+    They are dropped, unless another pod has written to the file meanwhile. Open handles remain usable, but report
+    `error` once, because their data may have been among the changes.
     """
 
     change_count: int  # of the layers, before the copy
@@ -55,7 +56,7 @@ class GaveWay(Event, frozen=True, kw_only=True):
     def apply(self, state: State, layers: Layers) -> Step:
         if layers.change_count != self.change_count:
             return Step(state)
-        return dropped(state, layers, after=_loss(self.error))
+        return dropped(state, layers, after=_report_loss(self.error))
 
 
 class RewriteCancelled(Event, frozen=True):
@@ -64,7 +65,7 @@ class RewriteCancelled(Event, frozen=True):
     error: QuotaExceeded
 
     def apply(self, state: State, layers: Layers) -> Step:
-        return dropped(state, layers, after=_loss(self.error))
+        return dropped(state, layers, after=_report_loss(self.error))
 
 
 class Discarded(Event, frozen=True, kw_only=True):
@@ -74,18 +75,18 @@ class Discarded(Event, frozen=True, kw_only=True):
     has_writers: bool
 
     def apply(self, state: State, layers: Layers) -> Step:
-        reports = _abandonment(state.phase, layers, has_writers=self.has_writers)
+        reports = _report_abandoned(state.phase, layers, has_writers=self.has_writers)
         return dropped(
-            state, layers, before=(effects.LogDiscard(self.error.message), *reports), after=_loss(self.error)
+            state, layers, before=(effects.LogDiscard(self.error.message), *reports), after=_report_loss(self.error)
         )
 
 
-def _loss(error: DfsError) -> tuple[Effect, ...]:
+def _report_loss(error: DfsError) -> tuple[Effect, ...]:
     """Tell the open handles that changes were dropped, and stop reads from returning them."""
     return effects.ReportLoss(error), effects.ForgetExtents(), effects.ForgetPages()
 
 
-def _abandonment(phase: Phase, layers: Layers, *, has_writers: bool) -> tuple[Effect, ...]:
+def _report_abandoned(phase: Phase, layers: Layers, *, has_writers: bool) -> tuple[Effect, ...]:
     """Report changes that are about to be dropped, unless their writer is still there to get an error."""
     if phase is Phase.LATE or (layers.has_writes and not has_writers):
         return (effects.ReportAbandoned(),)

@@ -7,7 +7,13 @@ from msgspec.structs import replace
 
 from dfs.mount.buffers.layers import Layers
 from dfs.mount.commit import effects
-from dfs.mount.commit.machine.transition import Event, Step, continuing_rewrite, with_base, with_history
+from dfs.mount.commit.machine.transition import (
+    Event,
+    Step,
+    advance_rewrite_revision,
+    expire_empty_revision,
+    with_history,
+)
 from dfs.mount.commit.outcome import is_changed
 from dfs.mount.commit.state import Phase, State
 from dfs.mount.status import Revision
@@ -24,8 +30,10 @@ class Followed(Event, frozen=True):
             if self.status.size and is_changed(layers.base, self.status):
                 state = with_history(state, is_overtaken=True)
             if state.phase is Phase.LATE:  # a rewrite still yields to a later conflict
-                state = continuing_rewrite(state, layers, self.status)
-        return Step(with_base(state, self.status), (effects.FollowRevision(self.status), effects.RefreshState()))
+                state = advance_rewrite_revision(state, layers, self.status)
+        return Step(
+            expire_empty_revision(state, self.status), (effects.FollowRevision(self.status), effects.RefreshState())
+        )
 
 
 class ConflictRuledOut(Event, frozen=True):

@@ -20,7 +20,7 @@ from dfs.mount.commit import effects, rules
 from dfs.mount.commit.changes import Committed
 from dfs.mount.commit.effects import Effect
 from dfs.mount.commit.history import NO_HISTORY, History
-from dfs.mount.commit.machine.transition import Event, Step, failed, succeeded, with_base, with_history
+from dfs.mount.commit.machine.transition import Event, Step, expire_empty_revision, failed, succeeded, with_history
 from dfs.mount.commit.state import Phase, State
 from dfs.mount.layout import layout_after
 from dfs.net import messages as m
@@ -59,10 +59,10 @@ class RangesStored(Event, frozen=True, kw_only=True):
             overwrites=self.ranges if is_overwrite else None,
         )
         has_met_others = self.done.is_superseded or self.done.is_merged
-        is_own = not has_met_others and rules.is_rewrite(state, layers)
+        is_rewrite = not has_met_others and rules.is_rewrite(state, layers)
         state = replace(
             state,
-            rewrite_revision=status.version if is_own else 0,
+            rewrite_revision=status.version if is_rewrite else 0,
             history=NO_HISTORY if status.size else History(empty_revision=status.version),
         )
         success = succeeded(state, layers)
@@ -113,7 +113,8 @@ class RangesFailed(Event, frozen=True, kw_only=True):
             stored = None
             is_certain = False
         history = state.history
-        # A later truncation is compared with `tried_size`. One from before the first attempt is already a part of it.
+        # A `min_size` below `tried_size` means that a truncation has removed bytes which an attempt may have stored.
+        # That is not true of a truncation from before the first attempt, so the first failure resets `min_size`.
         thaw = effects.ThawRanges(forgets_min_size=not history.tried_size)
         state = with_history(
             failure.state,
@@ -134,9 +135,9 @@ class PartStored(Event, frozen=True, kw_only=True):
     is_certain: bool  # the call that has failed had no effect
 
     def apply(self, state: State, layers: Layers) -> Step:
-        adopt = effects.AdoptPart(status=self.status, has_truncation=rules.is_cut(state, layers))
+        adopt = effects.AdoptPart(status=self.status, has_truncation=rules.has_uncommitted_cut(state, layers))
         state = replace(state, rewrite_revision=self.status.version if rules.is_rewrite(state, layers) else 0)
         state = with_history(
             state, old_layout=None, stored_truncation=None, is_cut_refused=False, is_uncertain=not self.is_certain
         )
-        return Step(with_base(state, self.status), (adopt,))
+        return Step(expire_empty_revision(state, self.status), (adopt,))

@@ -1,6 +1,7 @@
-"""What an event is, and the parts that the transitions of several events share. Pure.
+"""The types `Event` and `Step`, and the transitions that several events share. Pure.
 
-dfs.mount.commit defines the terms, and the fields of the history.
+A commit attempt has `failed` or `succeeded`, or the uncommitted changes are `dropped`. Each of these functions returns
+a whole step. The others return a state with one field updated. dfs.mount.commit.state describes the fields.
 """
 
 from typing import Any, Final
@@ -35,7 +36,11 @@ class Event(msgspec.Struct, frozen=True):
 
 
 def failed(state: State, error: BaseException, *, is_guarded: bool) -> Step:
-    """Keep the changes for a retry. That waits longer each time the cluster refuses them, but not during an outage."""
+    """Keep the changes after a failed attempt, and schedule a retry.
+
+    The delay doubles each time the cluster refuses the changes, as for a quota. It does not grow during an outage.
+    `is_guarded` means that the writers held a file lock, which the next daemon must know too.
+    """
     ordered: list[Effect] = []
     if is_guarded and not state.history.is_guarded:
         state = with_history(state, is_guarded=True)
@@ -43,47 +48,50 @@ def failed(state: State, error: BaseException, *, is_guarded: bool) -> Step:
     if state.phase is not Phase.STALE:
         ordered.append(effects.RecordRefusal(error))
     ordered.append(effects.ScheduleRetry())
+    is_refusal = isinstance(error, DfsError) and error.retry is Retry.NEVER and not isinstance(error, DeadlineExceeded)
     state = replace(
         state,
         phase=Phase.FAILED if state.phase is Phase.NORMAL else state.phase,
-        backoff=min(2 * state.backoff, BACKOFF_MAX) if _is_refusal(error) else 1,
+        backoff=min(2 * state.backoff, BACKOFF_MAX) if is_refusal else 1,
         is_over_quota=isinstance(error, QuotaExceeded),
     )
     return Step(state, tuple(ordered))
 
 
-def _is_refusal(error: BaseException) -> bool:
-    return isinstance(error, DfsError) and error.retry is Retry.NEVER and not isinstance(error, DeadlineExceeded)
-
-
 def succeeded(state: State, layers: Layers) -> Step:
-    """Forget the earlier failures. That includes showing the mtime that was hidden while the data was not stored."""
+    """Forget the earlier failures. If they have hidden an mtime that a program had set, show it again."""
     if state.needs_retry:
-        state = replace(with_history(state, is_guarded=False), phase=Phase.NORMAL)
+        state = replace(state, phase=Phase.NORMAL)
+        state = with_history(state, is_guarded=False)
     state = replace(state, backoff=1, is_over_quota=False)
     return Step(state, (effects.ShowQueuedMtime(),) if layers.hides_mtime else ())
 
 
 def dropped(state: State, layers: Layers, *, before: tuple[Effect, ...] = (), after: tuple[Effect, ...] = ()) -> Step:
-    """Drop all changes, between other effects. No other transition orders `DropChanges`."""
-    success = succeeded(replace(state, history=NO_HISTORY, uncertain_append=None), layers)
+    """Drop all changes. Nothing is then left to retry, so the state is reset as after a success.
+
+    The effects in `before` still see the changes, and those in `after` do not.
+    """
+    state = replace(state, history=NO_HISTORY, uncertain_append=None)
+    success = succeeded(state, layers)
     return Step(success.state, (*before, effects.DropChanges(), *success.effects, *after))
 
 
-def with_base(state: State, base: FileStatus) -> State:
-    """Return the state for a new base. If that has data, the file no longer counts as empty.
+def expire_empty_revision(state: State, new_base: FileStatus) -> State:
+    """Forget at which revision the file was empty, once its base has data.
 
-    Programs can now read those bytes at their offsets, so a later commit must not move them behind its own data.
+    While `empty_revision` is set, a commit puts its data in front of all that was appended since that revision. This
+    must stop now, because programs can read the appended bytes at their present offsets.
     """
-    if state.history.empty_revision and base.size:
+    if state.history.empty_revision and new_base.size:
         return with_history(state, empty_revision=0)
     return state
 
 
-def continuing_rewrite(state: State, layers: Layers, status: FileStatus) -> State:
-    """If a rewrite has made the base, let it go on from `status`, the revision that replaces the base."""
+def advance_rewrite_revision(state: State, layers: Layers, new_base: FileStatus) -> State:
+    """If the whole present base counts as written by this file's writers, let `new_base` count as theirs too."""
     if state.rewrite_revision == layers.base.version:
-        return replace(state, rewrite_revision=status.version)
+        return replace(state, rewrite_revision=new_base.version)
     return state
 
 

@@ -82,11 +82,10 @@ class TruncationFailed(Event, frozen=True, kw_only=True):
     committed_revision: Revision  # the last one that this mount has committed
 
     def apply(self, state: State, layers: Layers) -> Step:
-        if self.saved is None or self.error.may_have_happened:
-            return _with_refusal(state, is_cut_refused=layers.has_ranges)
-        if not rules.may_undo_truncation(state, layers, self.saved, self.committed_revision):
-            return _with_refusal(state, is_cut_refused=layers.has_ranges)
-        return self._undo(state, layers, self.saved)
+        saved = None if self.error.may_have_happened else self.saved
+        if saved is not None and rules.may_undo_truncation(state, layers, saved, self.committed_revision):
+            return self._undo(state, layers, saved)
+        return _with_refusal(state, is_cut_refused=layers.has_ranges)
 
     @staticmethod
     def _undo(state: State, layers: Layers, saved: Savepoint) -> Step:

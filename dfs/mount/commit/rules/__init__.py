@@ -13,11 +13,11 @@ from dfs.mount.commit.rules.conflicts import hides_revision, is_rewrite, is_supe
 from dfs.mount.commit.rules.sending import changes_to_send, may_include_access, must_keep, only_adds
 from dfs.mount.commit.rules.truncations import (
     extends_late_changes,
-    is_cut,
+    has_uncommitted_cut,
     is_only_data_left,
     may_cancel_rewrite,
     may_delay_truncation,
-    may_truncate_inexactly,
+    may_relax_truncation,
     may_undo_truncation,
     precedes_appends,
     removes_stored_bytes,
@@ -26,8 +26,8 @@ from dfs.mount.commit.rules.truncations import (
 __all__ = [
     "changes_to_send",
     "extends_late_changes",
+    "has_uncommitted_cut",
     "hides_revision",
-    "is_cut",
     "is_only_data_left",
     "is_rewrite",
     "is_superseded",
@@ -35,7 +35,7 @@ __all__ = [
     "may_delay_truncation",
     "may_follow",
     "may_include_access",
-    "may_truncate_inexactly",
+    "may_relax_truncation",
     "may_undo_truncation",
     "must_keep",
     "only_adds",

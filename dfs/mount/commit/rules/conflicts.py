@@ -2,12 +2,12 @@
 
 Changes are normally merged with the other client's revision. But if `cp a f` has failed at close, and another client
 has replaced `f` since, a retry would destroy the newer file. So failed changes may *yield*: the later revision
-*supersedes* them, and they go to a copy. The package's docstring introduces the arguments.
+*supersedes* them, and they go to a copy. dfs.mount.commit.rules introduces the arguments.
 """
 
 from dfs.mount.buffers.layers import Layers
 from dfs.mount.commit.outcome import Facts, Footprint, Outcome, Yielding, outcome_of
-from dfs.mount.commit.rules.truncations import is_cut, precedes_appends
+from dfs.mount.commit.rules.truncations import has_uncommitted_cut, precedes_appends
 from dfs.mount.commit.state import Phase, State
 from dfs.mount.status import revision_of
 from dfs.net.parts import FileStatus
@@ -15,9 +15,7 @@ from dfs.net.parts import FileStatus
 
 def is_rewrite(state: State, layers: Layers) -> bool:
     """Return whether the oldest uncommitted ranges, together with earlier commits, write the whole content."""
-    if (
-        state.history.stored_truncation is not None
-    ):  # set only if the truncation has left appends of other clients in the file
+    if state.history.stored_truncation is not None:  # it has left appends of other clients in the file
         return False
     ranges = layers.oldest_ranges
     if ranges.is_whole:  # they write every byte
@@ -41,9 +39,8 @@ def yielding(state: State, layers: Layers, *, is_orphaned: bool) -> Yielding | N
     history = state.history
     ranges = layers.oldest_ranges
     is_partial = ranges.is_dirty and ranges.kept > 0 and ranges.written < ranges.size  # some of the base shows through
-    own = (
-        None if history.stored_truncation is None else history.stored_truncation.status
-    )  # a later revision, but this mount's
+    stored = history.stored_truncation
+    own = None if stored is None else stored.status  # a later revision, but this mount's
 
     if is_orphaned:  # the user may have repeated the work elsewhere, also in a revision that is the base by now
         return Yielding(is_overtaken=history.is_overtaken, is_partial=is_partial, own=own)
@@ -79,7 +76,7 @@ def hides_revision(state: State, layers: Layers) -> bool:
 
 def may_follow(state: State, layers: Layers, later: FileStatus, yields: Yielding | None) -> bool:
     """Return whether a later revision may become the base, because the changes mean the same on top of it."""
-    if is_cut(state, layers):  # the truncation would also remove the other client's bytes
+    if has_uncommitted_cut(state, layers):  # the truncation would also remove the other client's bytes
         return False
     if precedes_appends(state, layers):  # the writes would replace its appends, instead of preceding them
         return False

@@ -1,10 +1,10 @@
-"""What a commit sends, and what it keeps for a retry. Pure. The package's docstring introduces the arguments."""
+"""What a commit sends, and what it keeps for a retry. Pure. dfs.mount.commit.rules introduces the arguments."""
 
 from dfs.mount.buffers.layers import Layers, merged
 from dfs.mount.commit.access import may_join_commit
 from dfs.mount.commit.changes import Changes
 from dfs.mount.commit.outcome import Yielding
-from dfs.mount.commit.rules.truncations import is_cut
+from dfs.mount.commit.rules.truncations import has_uncommitted_cut
 from dfs.mount.commit.state import Phase, State
 from dfs.net.parts import NewAttributes
 
@@ -19,13 +19,12 @@ def may_include_access(state: State, layers: Layers, access: NewAttributes) -> b
 
 def only_adds(state: State, layers: Layers) -> bool:
     """Return whether the dirty ranges leave all stored bytes as they are. If a revision is ahead, that is unknown."""
-    if layers.ahead is not None or is_cut(state, layers):
+    if layers.ahead is not None or has_uncommitted_cut(state, layers):
         return False
     return all(part.is_base for part in layers.dirty.parts(0, layers.base.size))
 
 
 def changes_to_send(state: State, layers: Layers, access: NewAttributes | None, yields: Yielding | None) -> Changes:
-    """Return the frozen ranges, with all that the committer needs to know about them."""
     assert layers.frozen is not None, "only frozen ranges are sent"
     return Changes(
         base=layers.base,
