@@ -31,9 +31,8 @@ class Followed(Event, frozen=True):
                 state = with_history(state, is_overtaken=True)
             if state.phase is Phase.LATE:  # a rewrite still yields to a later conflict
                 state = advance_rewrite_revision(state, layers, self.status)
-        return Step(
-            expire_empty_revision(state, self.status), (effects.FollowRevision(self.status), effects.RefreshState())
-        )
+        state = expire_empty_revision(state, self.status)
+        return Step(state, (effects.FollowRevision(self.status), effects.RefreshState()))
 
 
 class ConflictRuledOut(Event, frozen=True):

@@ -70,7 +70,7 @@ def succeeded(state: State, layers: Layers) -> Step:
 def dropped(state: State, layers: Layers, *, before: tuple[Effect, ...] = (), after: tuple[Effect, ...] = ()) -> Step:
     """Drop all changes. Nothing is then left to retry, so the state is reset as after a success.
 
-    The effects in `before` still see the changes, and those in `after` do not.
+    No other transition orders `DropChanges`. The effects in `before` still see the changes; those in `after` do not.
     """
     state = replace(state, history=NO_HISTORY, uncertain_append=None)
     success = succeeded(state, layers)
