@@ -59,14 +59,14 @@ class AppendBuffer:
             self._write_size = earlier_size + size
             self._until_s = time.monotonic() + PART_WAIT_S
         elif self.thread is not None:
-            self._end_write()
+            self._clear_unfinished_write()
 
     def end_write(self, thread: int) -> None:
         """Record that a thread is no longer in the write that it may have begun."""
         if self.thread == thread:
-            self._end_write()
+            self._clear_unfinished_write()
 
-    def _end_write(self) -> None:
+    def _clear_unfinished_write(self) -> None:
         self.thread = None
         self._write_size = 0
         self._write_ended.notify_all()
@@ -78,7 +78,7 @@ class AppendBuffer:
             if left_s > 0:
                 self._write_ended.wait(left_s)
             else:
-                self._end_write()
+                self._clear_unfinished_write()
 
     def drop_sent(self) -> None:
         del self.data[: self.sending_size]
@@ -89,4 +89,4 @@ class AppendBuffer:
         self.sending_size = 0
         self.record = None
         if self.thread is not None:
-            self._end_write()
+            self._clear_unfinished_write()

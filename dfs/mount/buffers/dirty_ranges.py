@@ -9,7 +9,7 @@ and 20 zeros at its end.
 import math
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
-from copy import copy
+from copy import copy as shallow_copy
 from typing import Final, NamedTuple
 
 from dfs.rules.checksum import Buffer
@@ -171,7 +171,7 @@ class DirtyRanges:
 
     def without_base(self) -> DirtyRanges:
         """Return a read-only view in which the bytes that were not written are zeros."""
-        view = copy(self)
+        view = shallow_copy(self)
         view.base_size = 0
         view.kept = 0
         return view

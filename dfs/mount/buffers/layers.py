@@ -8,8 +8,14 @@ What a program reads consists of these layers, from the bottom:
 - `appended`: O_APPEND data.
 
 `new` holds the attributes that are *queued* for the next commit. That is an mtime which a program has set after its
-writes, and which their commit would otherwise overwrite, or else `ONLY_CTIME`. `is_dirty` decides whether the file
-needs a commit. `has_changes` decides what programs see: a file with only a queued ctime looks clean.
+writes, and which their commit would otherwise overwrite, or else `ONLY_CTIME`.
+
+Four properties say what is uncommitted. Each includes the one before it:
+
+- `has_ranges`: a write at an offset, or a truncation.
+- `has_writes`: also appended data.
+- `has_changes`: also queued attributes other than `ONLY_CTIME`. Without any of these, programs see the file as clean.
+- `is_dirty`: also `ONLY_CTIME`. The file needs a commit.
 """
 
 import stat
@@ -35,14 +41,14 @@ _NO_APPENDS: Final = AppendBuffer(threading.Lock())  # shared by the files that 
 
 def merged(old: NewAttributes, new: NewAttributes) -> NewAttributes:
     """Return the effect of setting `new` after `old`."""
-    timed = old if new.mtime_us is None else new
+    mtime_source = old if new.mtime_us is None else new
     return structs.replace(
         old,
         mode=old.mode if new.mode is None else new.mode,
         uid=old.uid if new.uid is None else new.uid,
         gid=old.gid if new.gid is None else new.gid,
-        mtime_us=timed.mtime_us,
-        mtime_rest_ns=timed.mtime_rest_ns,
+        mtime_us=mtime_source.mtime_us,
+        mtime_rest_ns=mtime_source.mtime_rest_ns,
         xattrs=old.xattrs + new.xattrs,
         creator=new.creator,
     )
@@ -76,7 +82,7 @@ class Layers:
         self.author = Author()
         self.change_count = 0  # changes by programs, and discards
         self._changed_us = 0  # the time of the last change by a program
-        self._ctimes = 0, 0  # a ctime that a commit has stored, and the one that is shown instead; see `keep_ctime`
+        self._ctime_override = 0, 0  # a stored ctime, and the one that is shown instead; see `keep_ctime`
         self._memory = memory
         self._accounted = 0  # bytes counted in `_memory`
 
@@ -107,7 +113,6 @@ class Layers:
 
     @property
     def has_ranges(self) -> bool:
-        """Whether a write at an offset or a truncation is uncommitted."""
         return self.dirty.is_dirty or self.frozen is not None
 
     @property
@@ -120,7 +125,6 @@ class Layers:
 
     @property
     def has_changes(self) -> bool:
-        """Whether more than the ctime is uncommitted."""
         is_queued = self.new not in (NOTHING_NEW, ONLY_CTIME)
         return is_queued or self.dirty.is_dirty or self.frozen is not None or bool(self.appended.data)
 
@@ -168,7 +172,7 @@ class Layers:
 
     def shown_ctime_us(self, status: FileStatus) -> int:
         """Return the ctime that programs see for a committed status. Needs no lock."""
-        stored_us, shown_us = self._ctimes
+        stored_us, shown_us = self._ctime_override
         return shown_us if status.ctime_us == stored_us else status.ctime_us
 
     def keep_ctime(self, committed: FileStatus) -> None:
@@ -176,10 +180,10 @@ class Layers:
 
         A program that saw the ctime move at the commit would conclude that the file has changed again.
         """
-        self._ctimes = committed.ctime_us, self._dirty_ctime_us()
+        self._ctime_override = committed.ctime_us, self._dirty_ctime_us()
 
     def show_stored_ctime(self) -> None:
-        self._ctimes = 0, 0
+        self._ctime_override = 0, 0
 
     # --- changes by programs; for `draft`, see `DirtyRanges.attribute_to` -----------------------------------
 
@@ -323,7 +327,7 @@ class Layers:
         self.dirty = DirtyRanges(status.size)
 
     def follow_access(self, status: FileStatus) -> None:
-        """Give the base the mode, owner and ACL of the latest known revision, while its content must stay as it is."""
+        """Give the base the mode, owner and ACL of the latest known status, `ahead`. The base keeps its content."""
         assert self.lock.locked()
         if self.ahead is None or _recency(status) > _recency(self.ahead):
             self.ahead = status

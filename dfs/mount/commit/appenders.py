@@ -8,7 +8,7 @@ A restore of the masters from a backup can lose acknowledged records, and the wr
 
 - An appender fails if its own records were lost.
 - A new appender knows nothing of earlier ones. So the open file remembers the serial number of the tail that has its
-  last record, and `require_kept` asks the masters whether that tail is lost before a new appender is used.
+  last record. Before a new appender is used, `check_not_lost` asks the masters about that tail.
 - A restore can follow that check. So the new appender sends the number (`LogFile.seen`) when it opens the tail, and
   the masters refuse if it is lost.
 """
@@ -88,12 +88,12 @@ class Appenders:
             return not has_appender
 
     def append(
-        self, file: LogFile, data: bytes, before_send: Callable[[bytes, int], None], require_kept: Callable[[], None]
+        self, file: LogFile, data: bytes, before_send: Callable[[bytes, int], None], check_not_lost: Callable[[], None]
     ) -> StoredRecord:
         """Append one record exactly once. The caller serializes the records of a file.
 
-        `before_send` is called first, with the appender's identity and the record's sequence number. `require_kept` is
-        called before a new appender is used, and raises if a restore has lost the file's earlier records or revision.
+        `before_send` is called first, with the appender's identity and the record's sequence number.
+        `check_not_lost` raises if a restore has lost the file's earlier records or revision.
         """
         if (file.inode, file.path) in self._cache:
             try:
@@ -101,8 +101,8 @@ class Appenders:
             except (AppenderUnknown, Conflict) as error:  # a restore may have lost the appender's earlier records
                 if error.may_have_happened:  # a new appender could store the record a second time
                     raise
-        require_kept()
-        return self._append(file, data, before_send)
+        check_not_lost()
+        return self._append(file, data, before_send)  # with a new appender, because a failed one has left the cache
 
     def _append(self, file: LogFile, data: bytes, before_send: Callable[[bytes, int], None]) -> StoredRecord:
         """Append through the cached appender of a file, or a new one. An appender that fails is abandoned."""

@@ -48,7 +48,7 @@ class Write(NamedTuple):
 
 
 def rules_for(changes: DirtyRanges) -> Rules:
-    """Choose the rules of a commit."""
+    """Choose the rules of a commit. A *wasteful* one, which would store too many unwritten bytes, fills fewer gaps."""
     if changes.written == changes.size:  # no gaps or zeros
         return Rules(GAP_SIZE_MAX)
     filled_size = 0  # of the gaps and zeros that would be stored
@@ -79,7 +79,7 @@ def plan_writes(parts: Iterable[Part], rules: Rules) -> Iterator[Write]:
 
 
 def plan_safe_writes(parts: Iterable[Part], rules: Rules) -> Iterator[Write]:
-    """Divide the data among ordered parts into calls that are valid for any revision of the file.
+    """Divide ordered parts into calls that store only written data, and so are valid for any revision of the file.
 
     Zeros become kept gaps or are left out. If the parts end with zeros, the caller must extend the file itself.
     """
@@ -88,7 +88,7 @@ def plan_safe_writes(parts: Iterable[Part], rules: Rules) -> Iterator[Write]:
 
 
 def plan_replacement(changes: DirtyRanges, rules: Rules) -> list[Part]:
-    """Return the parts at the start of a completely rewritten file that fit in one call. It has no gaps."""
+    """Return the first parts of a completely rewritten file, as many as fit in one call. Such a file has no gaps."""
     parts = list(changes.parts(0, changes.size))
     if len(parts) <= 1:
         return parts

@@ -28,10 +28,10 @@ class Outcome(enum.Enum):
 
 
 class Footprint(NamedTuple):
-    """The start and stop of each range that changes write, and the size to which they extend any file."""
+    """The bytes of a file that uncommitted changes affect."""
 
-    written: list[tuple[int, int]]
-    end: int
+    written: list[tuple[int, int]]  # the start and stop of each written range, in order
+    end: int  # the changes extend a shorter file to this size
 
     @classmethod
     def of(cls, ranges: DirtyRanges) -> Footprint:
@@ -46,9 +46,11 @@ class Footprint(NamedTuple):
         if edits.min_size is not None and edits.min_size < max(1, self.end):  # size 0 conflicts even if `end` is 0
             return True
         for start, stop in edits.written:
-            count = bisect_left(self.written, (stop, 0))  # of the ranges that start before `stop`
-            if count and self.written[count - 1][1] > start:  # the last of them ends after `start`
-                return True
+            index = bisect_left(self.written, (stop, 0)) - 1  # of the last own range that starts before `stop`
+            if index >= 0:
+                _, own_stop = self.written[index]
+                if own_stop > start:
+                    return True
         return False
 
 

@@ -43,7 +43,7 @@ _NO_QUOTA: Final = ""  # in place of the directory of a quota, for an error that
 
 
 class _Refusal(NamedTuple):
-    """The last early refusal for a quota."""
+    """The status of a quota when rule 1 or 2 last refused a request for it."""
 
     quota: QuotaStatus
     time_s: float
@@ -81,16 +81,16 @@ class Refusals:
         self._client = client
         self._memory = memory
         self._retry = retry
-        # The quotas that count as *full*, by directory: growing and new files below them are checked. A quota enters
-        # with None when the masters refuse a request, or with a `_Refusal` when this class does. `_fetch_quotas` keeps
-        # it only while a commit waits for it or it refuses new files, however little room it has.
+        # The quotas that count as *full*, by directory: growing and new files below them are checked. The value is None
+        # if only the masters have refused a request. `_fetch_quotas` removes a quota, even a nearly full one, unless a
+        # commit waits for it or it refuses new files.
         self._full: dict[str, _Refusal | None] = {}
         # The files whose commit lacked room, with the directory of the quota, or `_NO_QUOTA` for a full cluster.
         # A file whose commit has failed for another reason has no entry.
         self._waiting: dict[Node, str] = {}
 
     def record_error(self, error: BaseException) -> str:
-        """Take note of the quota that has refused a request. Return its directory, or `_NO_QUOTA` if none has."""
+        """Mark the quota that an error names as full. Return its directory, or `_NO_QUOTA` if the error names none."""
         if not isinstance(error, QuotaExceeded):
             return _NO_QUOTA
         directory = error.details.get("directory", _NO_QUOTA)
@@ -140,7 +140,7 @@ class Refusals:
         if not self._full_above(directory):
             return
         for quota in self._fetch_quotas(directory):
-            if self._refuses_files(quota):
+            if self._refuses_new_files(quota):
                 self._record_refusal(quota)
                 raise _exceeded(quota.path)
 
@@ -171,7 +171,7 @@ class Refusals:
     def _waiting_files_max(self) -> int:
         return 1 if self._memory.is_scarce else WAITING_FILES_MAX
 
-    def _refuses_files(self, quota: QuotaStatus) -> bool:
+    def _refuses_new_files(self, quota: QuotaStatus) -> bool:
         if _is_out_of_names(quota):
             return True
         last_refusal = self._full.get(quota.path)
@@ -200,7 +200,7 @@ class Refusals:
         except DfsError:
             quotas = ()
         awaited = set(self._waiting.copy().values())  # the quotas for which a failed commit is waiting
-        still_full = {quota.path for quota in quotas if quota.path in awaited or self._refuses_files(quota)}
+        still_full = {quota.path for quota in quotas if quota.path in awaited or self._refuses_new_files(quota)}
         for directory in set(self._full_above(node)) - still_full:
             self._full.pop(directory, None)
         return quotas

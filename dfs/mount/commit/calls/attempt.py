@@ -48,10 +48,10 @@ _NO_ATTRIBUTES: Final = NewAttributes()
 
 
 class _Progress(NamedTuple):
-    """How far step 2 has brought a commit."""
+    """The result of step 2."""
 
-    done: Committed
-    committed: Sequence[Range] = ()  # the ranges that need no write any more
+    done: Committed  # the result of the calls so far
+    committed_ranges: Sequence[Range] = ()  # these need no write any more
     is_complete: bool = False  # all data and attributes were committed with the truncation
     has_conflicted: bool = False  # another client had written first
 
@@ -93,7 +93,6 @@ class Attempt:
         return Outcome.MERGED in self._outcomes
 
     def run(self) -> Committed:
-        """Run the steps that the module's docstring lists."""
         changes = self._changes
         pending = self._replay.pending()
 
@@ -106,15 +105,15 @@ class Attempt:
         if progress.is_complete:
             return progress.done
         done = progress.done
-        committed = progress.committed
+        committed_ranges = progress.committed_ranges
 
         if pending:
             done, replayed = self._replay.finish_writes(self._target.path, done)
-            committed = [*committed, *replayed]
+            committed_ranges = [*committed_ranges, *replayed]
 
-        if self._target.yields and self._is_anything_left(committed):
+        if self._target.yields and self._is_anything_left(committed_ranges):
             self._checks.refresh(self._target, done.status)  # yield before any more of the changes are sent
-        done = self._calls.write_ranges(self._target, done, changes.ranges, committed)
+        done = self._calls.write_ranges(self._target, done, changes.ranges, committed_ranges)
 
         done = self._set_attributes(done, base.inode)
         if progress.has_conflicted and changes.is_cut_conditional:
@@ -125,7 +124,7 @@ class Attempt:
 
     def _check_overtaken(self) -> None:
         """Yield if the base itself is another client's revision. No call would conflict with that revision."""
-        yields = self._changes.yields
+        yields = self._changes.yields  # unlike that of the target, it has `is_overtaken`
         if self._target.yields and yields and yields.is_overtaken:
             self._checks.refresh(self._target._replace(yields=yields), self._changes.base)
 
@@ -159,7 +158,8 @@ class Attempt:
         if needs_cut and changes.cut_policy is CutPolicy.FORCED:
             return self._send_truncation(base, tries=CONFLICTS_MAX)
 
-        # What remains must not remove another client's data: a delayed cut, a conditional one, or an empty `base`.
+        # The cut is delayed or conditional, or `base` is empty. The call must not remove another client's data, so it
+        # is not repeated on a later revision.
         try:
             return self._send_truncation(base, tries=1)
         except errors.Conflict:
@@ -204,7 +204,7 @@ class Attempt:
             target = target._replace(is_small=ranges.size <= m.INLINE_FILE_SIZE_MAX)
             done = self._calls.replace_content(target, base, parts, attributes, tries)
         size = done.status.size
-        return _Progress(done, committed=[(0, size)], is_complete=size >= ranges.size)
+        return _Progress(done, committed_ranges=[(0, size)], is_complete=size >= ranges.size)
 
     def _defer_rewrite(self, base: FileStatus, attributes: NewAttributes) -> Committed | None:
         """Queue the content of a small file without holes for write-back. Return None if it must be sent directly."""
@@ -232,7 +232,7 @@ class Attempt:
         else:
             truncated = Truncated(self._checks.refresh(self._target, base))
         done = Committed(truncated.status, is_alone=False)
-        return _Progress(done, committed=truncated.replayed, is_complete=truncated.is_complete, has_conflicted=True)
+        return _Progress(done, truncated.replayed, is_complete=truncated.is_complete, has_conflicted=True)
 
     def _commit_contested_truncation(self, base: FileStatus) -> Truncated:
         """Replay or commit a delayed truncation of a file that another client has changed since."""

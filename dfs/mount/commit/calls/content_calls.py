@@ -50,7 +50,10 @@ class ContentCalls:
         tries: int,
         emptied_revision: int = 0,
     ) -> Committed:
-        """Replace the content of a file with contiguous parts, atomically. See `CommitFile.emptied_version`."""
+        """Replace the content of a file with contiguous parts, atomically.
+
+        With `emptied_revision`, replace only the bytes of that revision (`CommitFile.emptied_version`).
+        """
         chunks, extents = self._store(target, parts, base)
 
         def send(expected: FileStatus, accepts_later: bool) -> FileStatus:
@@ -102,7 +105,8 @@ class ContentCalls:
         if first_zeros is None and not write.filled:
             return self._write(target, done, write.parts)
 
-        # Zeros are safe beyond the end of the file. Such a call is valid for only this revision, so it has one try.
+        # Zeros overwrite nothing if they lie beyond the end of the file. That, like the content of the gaps, holds for
+        # only the current revision, so the call has one try.
         are_zeros_safe = first_zeros is None or done.status.size <= first_zeros.offset
         are_gaps_safe = done.is_alone or not write.filled
         if are_zeros_safe and are_gaps_safe:
@@ -114,7 +118,7 @@ class ContentCalls:
             try:
                 parts = self._fill(target.path, done.status, write)
                 if parts is not None:
-                    return self._write(target, done, parts, filled=sorted(unwritten), tries=1)
+                    return self._write(target, done, parts, sorted(unwritten), tries=1)
             except errors.Conflict:
                 done = Committed(self._checks.refresh(target, done.status), is_alone=False)
         return self._write_data_only(target, done, write)
@@ -148,31 +152,30 @@ class ContentCalls:
         return done
 
     def _extend(self, target: Target, done: Committed, size: int) -> Committed:
-        """Extend a file to at least `size` bytes. A conflict ends the attempts to do so with a truncation."""
-        for _ in range(CONFLICTS_MAX):
+        """Extend a file to at least `size` bytes."""
+        if done.status.size >= size:
+            return done
+        try:
+            return Committed(self.truncate(target, done.status, size, tries=1), is_alone=False)
+        except errors.Conflict:
+            done = Committed(self._checks.refresh(target, done.status), is_alone=False)
             if done.status.size >= size:
                 return done
-            try:
-                return Committed(self.truncate(target, done.status, size, tries=1), is_alone=False)
-            except errors.Conflict:
-                done = Committed(self._checks.refresh(target, done.status), is_alone=False)
-                if done.status.size < size:
-                    # A write that keeps the last byte extends the file too, and it is valid for any revision.
-                    kept_byte = Part(offset=size - 1, length=1)  # a part without data or zeros is a kept gap
-                    return self._write(target, done, [kept_byte])
-        raise errors.Conflict(f"{done.status.path!r} changes too often to be extended")
+            # A write that keeps the last byte extends the file too. Unlike a truncation, it is valid for any revision.
+            kept_byte = Part(offset=size - 1, length=1)  # a part without data or zeros is a kept gap
+            return self._write(target, done, [kept_byte])
 
     def _write(
         self,
         target: Target,
         done: Committed,
         parts: list[Part],
-        filled: Sequence[Range] = (),
+        unwritten: Sequence[Range] = (),
         tries: int = CONFLICTS_MAX,
     ) -> Committed:
         """Store contiguous parts and commit them with one call.
 
-        `filled` has the ranges that are stored although the program has not written them: gaps, and possibly zeros.
+        `unwritten` has the ranges that are stored although the program has not written them: filled gaps and zeros.
         """
         chunks, extents = self._store(target, parts, done.status)
 
@@ -185,7 +188,7 @@ class ContentCalls:
                 extents=extents,
                 version=expected.version,
                 mtime_ns=mtime_for_change(expected, target.mtime_ns),
-                filled=tuple(filled),
+                filled=tuple(unwritten),
                 accepts_later=accepts_later,
             )
             return self._core.upload.commit(message, chunks, m.StatReply).status

@@ -52,7 +52,7 @@ class RevisionChecks:
         now = self._lookup(path)
         if now.inode != base.inode:
             raise errors.Conflict(f"{now.path!r} has been replaced by another file")
-        outcome = outcome_of(self._facts(base, now, yields=yields))
+        outcome = outcome_of(self._collect_facts(base, now, yields=yields))
         if outcome.is_stale:
             raise lost_error(now.path)
         if outcome is Outcome.SUPERSEDED and yields and yields.footprint:
@@ -71,9 +71,9 @@ class RevisionChecks:
         now = None
         with suppress(*GONE):
             now = self._lookup(path)
-        return self._facts(base, now, yields=None)
+        return self._collect_facts(base, now, yields=None)
 
-    def _facts(self, base: FileStatus, now: FileStatus | None, *, yields: Yielding | None) -> Facts:
+    def _collect_facts(self, base: FileStatus, now: FileStatus | None, *, yields: Yielding | None) -> Facts:
         is_rejected = self._write_back.is_rejected(base.version)
         was_lost = not is_rejected and is_lost(self._core, base, now)
         return Facts(base=base, now=now, is_rejected=is_rejected, is_lost=was_lost, yields=yields)

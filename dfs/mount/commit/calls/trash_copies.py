@@ -41,7 +41,7 @@ class TrashCopies:
             try:
                 deleted = self._core.change(lambda call: m.Delete(call, copy_path, version=revision), m.DeleteReply)
             except errors.DfsError as error:
-                if error.may_have_happened or isinstance(error, GONE):
+                if error.may_have_happened or isinstance(error, GONE):  # the copy may no longer exist
                     raise
                 return copy_path
             if deleted.trash_id:
@@ -64,11 +64,12 @@ class TrashCopies:
 
         target = Target(copy_path, chunk_size, rules=rules, is_new=True)
         parts = plan_replacement(ranges, rules)
-        created = self._calls.replace_content(target, replace(base, version=0), parts, owner_only, tries=1)
+        no_revision = replace(base, version=0)  # a new file has no revision for the call to expect
+        created = self._calls.replace_content(target, no_revision, parts, owner_only, tries=1)
         inode = created.status.inode
         target = target._replace(path=paths.at_inode(inode))
         try:
-            done = self._calls.write_ranges(target, created, ranges, [(0, created.status.size)])
+            done = self._calls.write_ranges(target, created, ranges, committed=[(0, created.status.size)])
         except errors.DfsError:
             with suppress(errors.DfsError):  # if the partial copy stays, the next attempt takes another name
                 self._core.change(lambda call: m.Delete(call, copy_path, skip_trash=True, inode=inode), m.DeleteReply)

@@ -1,18 +1,10 @@
 """Commits a contested truncation: a delayed truncation of a file that another client has changed since.
 
-The commit must remove the *old* bytes, which the file had when the program emptied it, and keep the other client's. The
-masters record the recent *edits* of each file, the kind and range of each change, so they can do that in one command.
-If they no longer have the edits, the result depends on the file:
+The commit must remove the *old* bytes, which the file had when the program emptied it, and keep the other client's.
+Normally the masters do that in one command, a *merge*. They tell the two kinds of bytes apart by their record of recent
+*edits*, which has the kind and range of each change. If they refuse the merge, `by_extents` may take over.
 
-- If it had no old bytes, the data is an ordinary write. The bytes that this replaces go to the trash first.
-- If it has only grown behind its old bytes, the growth counts as an append, and `by_extents` commits the truncation.
-- If no data follows the truncation, and no writer is left to get an error (`History.may_keep_old`), `by_extents`
-  removes the old bytes that it can identify.
-- In any other case the commit fails, and the file must be opened again. A wrong guess would keep old bytes or
-  overwrite an append.
-
-`by_extents` also takes over if the cluster did not yet record edits when the file was emptied, or if an append-only key
-may not ask for the merge. dfs.mount.commit explains the fields of the history with an example.
+dfs.mount.commit explains the fields of `history` with an example.
 """
 
 from dfs import errors
@@ -24,51 +16,60 @@ from dfs.net.parts import FileStatus
 
 
 def commit_truncation(core: Core, contested: ContestedTruncation, steps: Steps, earlier: Truncated) -> Truncated:
-    """Commit a truncation. `earlier` is the result of replaying the writes of an earlier attempt."""
+    """Commit a truncation, or continue one. `earlier` is the result of replaying the writes of a failed attempt."""
     truncation = TruncationByEdits(core, contested, steps)
     if earlier.replayed:
-        # That attempt committed the truncation before its writes. A repeat would take them for another client's data.
-        # The remaining writes go to their offsets, so whatever another client has there is saved in the trash first.
+        # The failed attempt has committed the truncation, because that precedes the writes. A second truncation would
+        # take those writes for another client's data. Only the remaining writes are needed, at their own offsets.
         truncation.save_overwritten(earlier.replayed)
         return earlier
+
     now = steps.refresh()
-    truncated = contested.history.stored_truncation
-    if truncated is not None and truncated.extents:
-        # `by_extents` has committed it before, and stored the appends of others again. The masters saw a replacement of
-        # the whole content, so their edits no longer identify those appends.
-        return truncation.repeat(truncated)
+    stored = contested.history.stored_truncation
+    if stored is not None and stored.extents:
+        # `by_extents` has already committed the truncation, by replacing the content with a copy of the other clients'
+        # appends. The masters have recorded that as a write, so a merge would not move those appends behind the data.
+        return truncation.insert_before_appends(stored)
     return truncation.commit(now)
 
 
 class TruncationByEdits(TruncationByExtents):
-    """Lets the masters merge the truncation with the file's edits, and compares extents only if they cannot."""
+    """Tries a merge by the masters before it falls back to the comparison of extents in the base class."""
 
     def commit(self, now: FileStatus) -> Truncated:
-        """Ask the masters to merge. Each handler below that does not raise falls back to the base class."""
+        status = self._try_merge(now)
+        if status is None:
+            return super().commit(now)
+        return Truncated(status, is_complete=self._contested.is_complete)
+
+    def _try_merge(self, now: FileStatus) -> FileStatus | None:
+        """Return the status after the merge. If the masters refuse it, return None to allow the fallback, or raise."""
         history = self._contested.history
-        # `old_layout` is set if the file had old bytes, and only `empty_revision` if it had none.
-        emptied_revision = history.old_layout.status.version if history.old_layout else history.empty_revision
+        old_layout = history.old_layout  # None if the file had no old bytes
+        emptied_revision = old_layout.status.version if old_layout else history.empty_revision
         try:
-            status = self._steps.merge(now, emptied_revision)
-        except errors.Unsupported:
-            pass  # the file was emptied before the cluster was upgraded to record edits
-        except errors.AccessDenied:
-            if history.old_layout:  # without old bytes to remove, an append-only key may still write beyond the end
+            return self._steps.merge(now, emptied_revision)
+        except errors.Unsupported:  # the file was changed before the cluster was upgraded to record edits
+            return None
+        except errors.AccessDenied:  # as for an append-only key, which may write beyond the end but not remove bytes
+            if old_layout:
                 raise
+            return None
         except errors.Conflict as error:
-            if "too_late" not in error.details:  # the detail means that the masters lack the edits
+            are_edits_unavailable = "too_late" in error.details  # there have been too many writes since
+            if not are_edits_unavailable:
                 raise
-            if self._old is None:  # nothing to remove, but the data may overwrite the appends of others
+            if self._layout_to_remove is None:  # the data becomes an ordinary write, which may overwrite appends
                 self.save_overwritten()
-            elif not self._may_compare_extents(self._old):
-                raise
-        else:
-            return Truncated(status, is_complete=self._contested.is_complete)
-        return super().commit(now)
+                return None
+            if self._may_compare_extents(self._layout_to_remove):
+                return None
+            raise  # a wrong guess would keep old bytes or overwrite an append, so the file must be opened again
 
     def _may_compare_extents(self, old: Layout) -> bool:
-        """Return whether the extents can replace the edits that the masters lack."""
+        """Return whether the old bytes may be identified by their extents, although that is less exact than edits."""
+        no_writer_is_left = self._contested.history.may_keep_old
         has_data = self._contested.ranges.size > 0
-        if self._contested.history.may_keep_old and not has_data:
+        if no_writer_is_left and not has_data:  # no program would get the error, so remove what can be identified
             return True
-        return has_only_grown(self._core, self._contested.path, old)
+        return has_only_grown(self._core, self._contested.path, old)  # the growth then counts as an append

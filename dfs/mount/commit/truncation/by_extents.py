@@ -9,10 +9,10 @@ This is the fallback for when the masters cannot merge the truncation themselves
 
 1. A program empties a file that holds `old`, and another client appends `log`.
 2. The mount commits before the program has written. `commit` leaves `log`, which becomes `history.stored_truncation`.
-3. The program writes `new`. In the next commit, `repeat` leaves `newlog`.
+3. The program writes `new`. In the next commit, `insert_before_appends` leaves `newlog`.
 
 Usually the data is there at step 2, and `commit` leaves `newlog` at once. If appends cannot be moved out of the way,
-`repeat` or `by_edits` calls `save_overwritten` before the data is written over them.
+`save_overwritten` copies them to the trash before the data is written over them.
 """
 
 import itertools
@@ -23,7 +23,7 @@ from dfs.client.core import Core
 from dfs.client.write.upload import NO_CALL
 from dfs.mount.buffers.dirty_ranges import DirtyRanges, Part, Range
 from dfs.mount.commit.commit_plan import CONFLICTS_MAX, uncommitted
-from dfs.mount.commit.truncation.extent_comparison import Erase, Replace, resolve, resolve_again
+from dfs.mount.commit.truncation.extent_comparison import Erase, Replace, resolve, resolve_insertion
 from dfs.mount.commit.truncation.steps import ContestedTruncation, Steps, Truncated
 from dfs.mount.layout import Extent, Layout, layout_of
 from dfs.net import messages as m
@@ -41,24 +41,18 @@ class TruncationByExtents:
         self._contested = contested
         self._steps = steps
         is_committed = contested.history.stored_truncation is not None  # by an earlier commit, ahead of the data
-        self._old = None if is_committed else contested.history.old_layout  # the bytes that are still to be removed
+        self._layout_to_remove = None if is_committed else contested.history.old_layout
 
     def commit(self, now: FileStatus) -> Truncated:
-        """Remove the old bytes from a file whose current status is `now`.
-
-        The result is complete if the call has carried the parts, and they are all of the changes.
-        """
-        if self._old is None:  # the caller writes the data as usual
+        """Remove the old bytes from a file whose current status is `now`."""
+        if self._layout_to_remove is None:  # the caller writes the data as usual
             return Truncated(now)
-        status, has_sent_parts = self._compare_and_commit(self._old, resolve)
+        status, has_sent_parts = self._compare_and_commit(self._layout_to_remove, resolve)
         return Truncated(status, is_complete=has_sent_parts and self._contested.is_complete)
 
-    def repeat(self, copied: Layout) -> Truncated:
-        """Put the data in front of the appends of other clients.
-
-        An earlier commit had the truncation but no data yet. It left only those appends, as the revision `copied`.
-        """
-        status, has_sent_parts = self._compare_and_commit(copied, resolve_again)
+    def insert_before_appends(self, stored_truncation: Layout) -> Truncated:
+        """Put the data in front of the other clients' appends, which an earlier commit of the truncation has kept."""
+        status, has_sent_parts = self._compare_and_commit(stored_truncation, resolve_insertion)
         if not has_sent_parts:
             self.save_overwritten()
         return Truncated(status, is_complete=has_sent_parts and self._contested.is_complete)
@@ -77,7 +71,8 @@ class TruncationByExtents:
             if not is_all_zeros:
                 overwritten.write(offset, memoryview(data))
         status = file.status
-        if overwritten.written and status.link_count:
+        is_deleted = not status.link_count
+        if overwritten.written and not is_deleted:
             saved = self._steps.store_in_trash(
                 status.path, "overwritten", status, overwritten, self._contested.chunk_size
             )

@@ -55,8 +55,7 @@ def resolve(old: Layout, now: Layout) -> Replace | Erase:
     size = now.status.size
     is_repacked = size == old_size and now.status.ctime_us == old.status.ctime_us  # compaction keeps the ctime
     if now.status.version == old.status.version or is_repacked:  # the content is the same, so nothing is kept
-        nothing = (size, 0)
-        return Replace(appended=nothing)
+        return Replace(appended=(size, 0))
 
     unchanged = list(_unchanged_ranges(old, now))
     has_all_old_bytes = old_size > 0 and sum(span.length for span in unchanged) == old_size
@@ -73,20 +72,21 @@ def resolve(old: Layout, now: Layout) -> Replace | Erase:
         suffix_start, suffix_length = _merged(unchanged)[-1]
         last_data_start, _ = old_data[-1]
         ends_unchanged = suffix_start + suffix_length == size
-        if ends_unchanged and last_data_start >= suffix_start:  # and that end is more than a hole
+        suffix_has_data = last_data_start >= suffix_start
+        if ends_unchanged and suffix_has_data:
             holes = [(offset, length) for offset, length in old_data if offset < suffix_start]
             return Erase(holes=holes, size=suffix_start)
     return Erase(holes=old_data, size=size)
 
 
-def resolve_again(copied: Layout, now: Layout) -> Replace | Erase:
+def resolve_insertion(stored_truncation: Layout, now: Layout) -> Replace | Erase:
     """Return how to add the new data if the truncation was committed before the program had written any.
 
-    That commit has replaced the content with a copy of the other clients' appends, the revision `copied`. They belong
-    behind the new data.
+    That commit has made the revision `stored_truncation`, which has only a copy of the other clients' appends. They
+    belong behind the new data.
     """
     size = now.status.size
-    if isinstance(resolve(copied, now), Replace):  # the file still consists of appends
+    if isinstance(resolve(stored_truncation, now), Replace):  # the file still consists of appends
         return Replace(appended=(0, size))
     return Erase(holes=[], size=size)
 
