@@ -28,7 +28,7 @@ from dfs.mirror.steps import Step, Write
 from dfs.net import messages as m
 from dfs.net.stamps import HISTORY, VERSION_INFIX, public_path
 
-DEFERRED_MAX = 100_000  # writes in memory, about 1 KiB each; finding donors for each such group walks both diffs
+DEFERRED_MAX = 100_000  # writes in memory, about 1 KiB each; finding donors for each such set walks both diffs
 
 
 class _Content(NamedTuple):
@@ -52,14 +52,14 @@ class VersionSharing:
     """Reorders the steps of `planner`, and adds donors to them."""
 
     planner: Planner  # its `source` and `target` each compare one cluster with the base
-    omitted: Container[str]  # the paths whose steps have failed so far; the caller adds to it as it commits the groups
-    roots: Sequence[str]  # the versioned directories of the target, as prefixes of the paths in them
+    omitted: Container[str]  # the paths whose steps have failed so far; the caller adds to it as it commits the rounds
+    versioned_prefixes: Sequence[str]  # of the paths in the target's versioned directories, such as "a/b/"
 
     def rounds(self) -> Iterator[Iterable[Step]]:
-        """Yield the steps in groups. Commit each before requesting the next, which may use its files as donors."""
+        """Yield the steps in rounds. Commit each before requesting the next, which may use its files as donors."""
         steps = map(self._with_restored_version, self.planner.steps())
         while True:
-            deferred: list[Write] = []  # filled while the caller consumes the next group
+            deferred: list[Write] = []  # filled while the caller consumes the next round
             yield _defer_old_versions(steps, deferred)
             if deferred:
                 yield from self._rounds_of_old_versions(deferred)
@@ -89,7 +89,7 @@ class VersionSharing:
 
     def _find_restored_version(self, write: Write) -> Located | None:
         """Return an old version that looks like a file, and that the base has at the same path in both clusters."""
-        root = next((root for root in self.roots if write.path.startswith(root)), None)
+        root = next((prefix for prefix in self.versioned_prefixes if write.path.startswith(prefix)), None)
         if root is None:
             return None
         # The old versions of ROOT/a/b are the files in the directory ROOT/HISTORY/a/b.
@@ -106,7 +106,7 @@ class VersionSharing:
     # --- old versions
 
     def _rounds_of_old_versions(self, writes: Sequence[Write]) -> Iterator[Iterable[Step]]:
-        """Yield a group that stores each content once, and then a group with the other versions that have it."""
+        """Yield a round that stores each content once, and then a round with the other versions that have it."""
         relatives = self._relatives(writes)
         first_writes: dict[_Content, Write] = {}
         repeated_writes: list[Write] = []
@@ -123,7 +123,7 @@ class VersionSharing:
         donors = self._donors(useful_contents, replaced={write.path for write in writes})
 
         yield (_with_donor(write, donors, relatives[_current_path(write)]) for write in first_writes.values())
-        # The caller has committed that group by now, so its files can be donors, unless they have failed.
+        # The caller has committed that round by now, so its files can be donors, unless they have failed.
         for content, write in first_writes.items():
             if write.path not in self.omitted:
                 donors[content] = f"{m.PULL_PROGRESS}/{write.path}"
@@ -157,8 +157,8 @@ class VersionSharing:
     def _changed_files(self, differ: Differ) -> Iterator[_ChangedFile]:
         """Yield the files with data at each path that one side has changed since the base."""
         # The pair of directories to compare, old and new. "" is the root, and None stands for an empty directory.
-        roots = ("" if self.planner.base_name else None, "")
-        for path, old, new in by_path(differ, roots):
+        pair = ("" if self.planner.base_name else None, "")
+        for path, old, new in by_path(differ, pair):
             if new is not None and new.status.extent_count:
                 yield _ChangedFile(path, new, is_in_base=False)
             if old is not None and old.status.extent_count:

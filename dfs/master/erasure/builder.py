@@ -160,8 +160,8 @@ class GroupBuilder:
         servers = self.usable_servers(server_set)
         awaiting_space: set[ServerId] = set()
         if not _frees_space(job, involved):
-            # A server that is about to free more than it has room for now does not offer its reserve to such a job. If
-            # the groups then fit nowhere, the job waits instead of failing.
+            # This job may not use tier 2. Nor may it use tier 3 of a server whose surplus replicas exceed its room,
+            # because that server will soon delete them. If the groups then fit nowhere, the job waits for that space.
             surplus_sizes = self._surplus_sizes()
             awaiting_space = {server.server_id for server in servers if surplus_sizes[server.server_id] > server.room}
             servers = [self._without_promised_room(server).above_watermark() for server in servers]

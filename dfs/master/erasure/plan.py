@@ -180,7 +180,7 @@ class _Planner:
                 usage["small_size"] += chunk.length
 
     def _category(self, chunk: ChunkView, claim: Claim, code: Code) -> str:
-        """Return the field of `ErasureUsage` in which a chunk counts. Only a pending chunk is to get `code` now."""
+        """Return the field of `ErasureUsage` in which a chunk counts. Only pending chunks are converted to `code`."""
         is_too_long = chunk.length > CHUNK_LENGTH_MAX - DESCRIPTION_SIZE_MAX  # its parity is longer by up to that much
         if is_too_long or not code.covers(chunk.replication):
             return "excluded_size"
@@ -234,7 +234,7 @@ class _Planner:
                 return None  # the group stays until this member has expanded
 
         is_stale = len(staying) < len(group.data) or any(chunk.code != group.code for chunk in staying)
-        if (is_stale or _is_sparse(staying)) and self._is_ready(group, is_stale=is_stale):
+        if (is_stale or _is_sparse(staying)) and self._is_replaceable(group, is_stale=is_stale):
             return _Unit(staying, group, is_stale)
         return None
 
@@ -260,12 +260,12 @@ class _Planner:
         if not policies or handle in self._unclaimed:
             return None
         claim = self._claims.get(handle)
-        code = self._code_of_deleted(chunk, group) if claim is None else policies[claim.path].code
+        code = self._code_of_trashed(chunk, group) if claim is None else policies[claim.path].code
         if code.covers(chunk.replication) and code not in self._options.placeable:
             code = group.code  # it keeps its code until a group with the new one can be placed
         return code if code.covers(chunk.replication) else None
 
-    def _code_of_deleted(self, chunk: ChunkView, group: Group) -> Code:
+    def _code_of_trashed(self, chunk: ChunkView, group: Group) -> Code:
         """Return the code for a trashed member, to which no policy applies.
 
         It keeps its code while any policy has that code. Otherwise it takes the smallest code of a policy that suits
@@ -277,7 +277,7 @@ class _Planner:
     def _can_leave(self, chunk: ChunkView) -> bool:
         return can_leave(chunk.servers, replicas_to_leave(self._parts, chunk), self._options.server_set)
 
-    def _is_ready(self, group: Group, *, is_stale: bool) -> bool:
+    def _is_replaceable(self, group: Group, *, is_stale: bool) -> bool:
         """Return whether the health of a group allows its replacement.
 
         A group that needs repair usually waits for it. The exception is a stale group that is still readable. Its
