@@ -42,14 +42,14 @@ TIMEOUT_S: Final = 1.0  # without a reply in this time, the kernel's caches are 
 # The timeout while the feed is down. If many mounts abandon their handshakes each second, few ever finish.
 RECONNECT_TIMEOUT_S: Final = 8.0
 RETRY_S: Final = 0.3  # between polls that fail
-UNAFFECTED_PAUSE_S: Final = 0.04  # after changes that affect nothing in the kernel's caches, so that more share a poll
+UNAFFECTED_PAUSE_S: Final = 0.04  # after unrelated changes (see `poll`), so that more of them share a reply
 # The invalidations for the feed's changes are repeated, because an older reply may have been on its way to the kernel.
 REPEAT_S: Final = 0.5
 CATCH_UP_S: Final = 2.0  # the longest wait for the invalidations of earlier changes
 CATCH_UP_POLL_S: Final = 0.01
 REGISTER_PAUSE_S: Final = 0.03  # between two registrations, so that more inodes share one
 REWATCH_S: Final = 60.0  # the least age at which a watch is replaced because unrelated changes arrive
-SURPLUS_MAX: Final = 50_000  # a watch is also replaced when it has this many inodes more than twice the cache
+SURPLUS_MAX: Final = 50_000  # a watch is also replaced when it exceeds twice the cached inodes plus this number
 MISSED_NOTIFICATIONS: Final = "no data is lost; the mount has missed change notifications, and invalidates its caches"
 NO_FEED: Final = 0  # in place of the feed's ID, before the first reply and during an outage
 NO_WATCH: Final = 0
@@ -74,12 +74,8 @@ class _Repeat(NamedTuple):
 class ChangeFeed:
     """Follows the changes of other clients from `start` until `close`.
 
-    The connection is in one of three states. `_advance` enters the second, and `_disconnect` the third.
-
-    State                    `_feed`           `_is_cached`
-    before the first reply   `NO_FEED`         True, because the previous daemon may have left long-lived entries
-    following                the leader's ID   True
-    outage                   `NO_FEED`         False
+    An *outage* lasts from `_disconnect` to the next reply (`_advance`). Meanwhile, the kernel gets only short-lived
+    entries. A daemon does not start in an outage, because the previous one may have left long-lived entries.
     """
 
     def __init__(
@@ -101,14 +97,14 @@ class ChangeFeed:
         self._last = 0  # the number of the last change that was received from it
         self._polled_s = -math.inf  # when the last poll began whose invalidations are queued
         self._is_started = False
-        self._is_cached = True  # whether the kernel may hold long-lived entries
+        self._is_in_outage = False
         self._repeats: deque[_Repeat] = deque()
         self._has_ended = Event()
         self._lock = threading.RLock()  # guards the position in the feed, and gaps
         self._registering = threading.Lock()  # held during a `WatchInodes` call; taken before `_lock`
         self._queueing = threading.Lock()  # a change leaves the daemon's caches and enters the queues in one step
-        self._has_pending = Event()  # there are inodes to add to the watch
-        self._watched_s = -math.inf  # when a watch was last requested; `-inf` if not since the last gap
+        self._has_new_inodes = Event()  # to add to the watch
+        self._watch_requested_s = -math.inf  # `-inf` if no watch has been requested since the last gap
 
     def subscribe(self) -> None:
         """Poll for the first time. That reply is always a gap, so it should arrive before anything is cached."""
@@ -124,7 +120,7 @@ class ChangeFeed:
     def close(self) -> None:
         """Stop after the current poll."""
         self._has_ended.set()
-        self._has_pending.set()
+        self._has_new_inodes.set()
         self._invalidator.close()
 
     # --- for the handlers of requests -----------------------------------------------------------------------
@@ -162,7 +158,7 @@ class ChangeFeed:
             return
         asked_s = time.monotonic()
         deadline = Deadline.after(CATCH_UP_S)
-        is_fetched = self._fetch()
+        is_fetched = self._fetch_changes()
         while True:  # if the fetch has failed, wait for the polling thread, and for the sweep that it may start
             is_queued = is_fetched or self._polled_s >= asked_s
             if is_queued and self._sweeper.is_idle:
@@ -179,7 +175,7 @@ class ChangeFeed:
         before it uses a dentry there, and that waits at the barrier (dfs.mount.fuse.barriers).
         """
         is_followed = self._is_started and self._nodes.freshness.is_tracked(time.monotonic())
-        is_complete = is_followed and self._fetch() and self._sweeper.is_idle
+        is_complete = is_followed and self._fetch_changes() and self._sweeper.is_idle
         if not is_complete:  # it is unknown which entries have changed
             self.invalidate_directories(directories)
         marks = self._invalidator.marks()  # by directory: an event that is set once its present queue has been sent
@@ -187,10 +183,10 @@ class ChangeFeed:
         for node_id in marks:
             self._send(k.invalidate_inode(node_id, with_pages=False))
 
-    def _fetch(self) -> bool:
+    def _fetch_changes(self) -> bool:
         """Queue the invalidations for the changes that are complete now. Return whether the feed had all of them."""
         if (interest := self._nodes.freshness.interest) is not None:
-            interest.exclude_running_requests()  # this fetch misses the changes of inodes that they have yet to add
+            interest.exclude_running_requests()  # this fetch omits the inodes that they have yet to add to the watch
         self.register()
         try:
             feed, last, watch = self._position()
@@ -219,7 +215,7 @@ class ChangeFeed:
             self._nodes.track(math.inf)  # the feed is down for good, so later replies are cached only briefly
 
     def _position(self) -> tuple[int, int, int]:
-        """Return the feed, the last change and the watch for a poll."""
+        """Return the feed's ID, the number of the last change, and the watch's ID."""
         with self._lock:
             interest = self._nodes.freshness.interest
             watch = NO_WATCH if interest is None else interest.watch
@@ -232,11 +228,11 @@ class ChangeFeed:
         """
         self._invalidator.wait_for_room()
         # Without the background threads, the poll must register the new inodes itself.
-        has_changes = not self._is_started and self.register()
+        has_replayed_changes = not self._is_started and self.register()
         asked_s = time.monotonic()
         feed, last, watch = self._position()
-        wait_ms = _NO_WAIT_MS if has_changes else WAIT_MS
-        timeout_s = TIMEOUT_S if self._is_cached else RECONNECT_TIMEOUT_S
+        wait_ms = _NO_WAIT_MS if has_replayed_changes else WAIT_MS
+        timeout_s = RECONNECT_TIMEOUT_S if self._is_in_outage else TIMEOUT_S
         reply = self._client.changes_since(feed, last, wait_ms, timeout_s, watch)
         has_invalidated = self._invalidate_twice(reply)
         self._advance(reply, polled_feed=feed, asked_s=asked_s)
@@ -251,12 +247,12 @@ class ChangeFeed:
         with self._lock:
             was_disconnected = polled_feed != self._feed  # by a registration that failed during the poll
             if reply.is_gap or was_disconnected:
-                self._gap(tracked_s=time.monotonic())
+                self._record_gap(tracked_s=time.monotonic())
                 self._on_gap()
             self._feed = reply.feed
             self._last = reply.last
             self._polled_s = asked_s
-            self._is_cached = True
+            self._is_in_outage = False
             if (interest := self._nodes.freshness.interest) is not None:
                 interest.advance(reply.last)
 
@@ -264,9 +260,9 @@ class ChangeFeed:
 
     def _needs_new_watch(self, *, is_unrelated: bool) -> bool:
         """Return whether there is no watch, or one that has many inodes that are no longer cached."""
-        if self._watched_s == -math.inf:
+        if self._watch_requested_s == -math.inf:
             return True
-        if is_unrelated and time.monotonic() - self._watched_s >= REWATCH_S:
+        if is_unrelated and time.monotonic() - self._watch_requested_s >= REWATCH_S:
             return True
         interest = self._nodes.freshness.interest
         return interest is not None and len(interest.since_s) > 2 * self._nodes.cached_count + SURPLUS_MAX
@@ -277,10 +273,10 @@ class ChangeFeed:
             with self._lock:
                 if self._feed == NO_FEED:
                     return
-                self._watched_s = time.monotonic()
+                self._watch_requested_s = time.monotonic()
                 interest = self._nodes.freshness.interest
                 if interest is None:
-                    interest = Interest(self._feed, self._last, on_pending=self._has_pending.set)
+                    interest = Interest(self._feed, self._last, on_pending=self._has_new_inodes.set)
                 inodes = self._nodes.reset_interest(interest)
             after = 0  # a new watch has no changes to replay
             reply = self._client.watch_inodes(interest.feed, after, interest.watch, inodes, TIMEOUT_S, is_new=True)
@@ -288,8 +284,8 @@ class ChangeFeed:
 
     def _run_registrations(self) -> None:
         while not self._has_ended.is_set():
-            self._has_pending.wait()
-            self._has_pending.clear()
+            self._has_new_inodes.wait()
+            self._has_new_inodes.clear()
             try:
                 self.register()
             except Exception:
@@ -309,16 +305,16 @@ class ChangeFeed:
             try:
                 reply = self._client.watch_inodes(interest.feed, after, interest.watch, inodes, TIMEOUT_S)
             except DfsError as error:
-                self._abandon(interest, error.message)
+                self._registration_failed(interest, error.message)
                 return False
             if reply.is_gap:
-                self._abandon(interest, "the leader does not have the recent changes")
+                self._registration_failed(interest, "the leader does not have the recent changes")
                 return False
             interest.advance(reply.last)
             return self._invalidate_twice(reply)
 
-    def _abandon(self, interest: Interest, reason: str) -> None:
-        """Treat a failed registration as an outage, unless a gap has invalidated its inodes already."""
+    def _registration_failed(self, interest: Interest, reason: str) -> None:
+        """Begin an outage, unless a gap has discarded `interest`, and so invalidated its inodes already."""
         with self._lock:
             if interest is self._nodes.freshness.interest:
                 self._disconnect(reason)
@@ -343,7 +339,7 @@ class ChangeFeed:
             self._invalidator.send(repeat.queue, repeat.notification)
 
     def _invalidate(self, reply: m.FollowChangesReply) -> list[Invalidation]:
-        """Queue the invalidations for the changes in a reply, and return them with their queues."""
+        """Queue the invalidations for the changes in a reply, and return them."""
         distinct: dict[bytes, Invalidation] = {}  # many changes concern the same directory
         with self._queueing:
             for directory_inode, name, inode in reply.inodes:
@@ -354,10 +350,10 @@ class ChangeFeed:
         return list(distinct.values())
 
     def _changed(self, directory_inode: int, name: str, inode: int) -> Iterator[Invalidation]:
-        """Discard the daemon's caches for one change, and yield the kernel's invalidations with their queues."""
+        """Discard the daemon's caches for one change, and yield the kernel's invalidations."""
         node = self._nodes.changed_remotely(inode) if inode else None
         if node is not None:
-            if name:  # it may have lost its cached name; see `dfs.mount.handlers.stale_retries`
+            if name:  # the node may have lost its cached name; see `dfs.mount.handlers.stale_retries`
                 node.unnamed_s = min(node.unnamed_s, time.monotonic())
             queue = (node.parent or node).id
             yield queue, k.invalidate_inode(node.id, with_pages=False)
@@ -372,8 +368,8 @@ class ChangeFeed:
         """Yield the invalidations for a change of one entry of a directory, or of all entries if `name` is empty."""
         yield directory.id, k.invalidate_inode(directory.id, with_pages=True)  # its cached listing
         if not name:  # as when it is delegated to another mount, which may change any entry before that is reported
-            yield from self._everything_in(directory, since_s=_unexpired_since_s(time.monotonic()))
-        elif self._nodes.has_dentry(directory, name):  # only if necessary: it waits for the directory lock
+            yield from self._invalidations_in(directory, since_s=_unexpired_since_s(time.monotonic()))
+        elif self._nodes.prepare_invalidation(directory, name):  # a needless one would wait for the directory lock
             yield directory.id, k.invalidate_entry(directory.id, name)
         if name == SNAPSHOTS:
             snapshots = directory.children.get(name)
@@ -383,9 +379,9 @@ class ChangeFeed:
     def _snapshots_changed(self, node: Node) -> Iterator[Invalidation]:
         """Discard the caches of a `.snapshot` directory or of a mounted snapshot, and return its invalidations."""
         self._nodes.snapshots_changed(node)
-        return self._everything_in(node)
+        return self._invalidations_in(node)
 
-    def _everything_in(self, node: Node, since_s: float = -math.inf) -> Iterator[Invalidation]:
+    def _invalidations_in(self, node: Node, since_s: float = -math.inf) -> Iterator[Invalidation]:
         """Yield the invalidations of a node and its dentries, except those that the kernel got before `since_s`."""
         present = [name for name, child in node.children.copy().items() if child.replied_s >= since_s]
         absent = self._nodes.take_absent(node) if node.absent else ()
@@ -398,29 +394,29 @@ class ChangeFeed:
     def _disconnect(self, reason: str) -> None:
         """Invalidate everything, once per outage, because changes may go unreported."""
         with self._lock:
-            if self._is_cached:
+            if not self._is_in_outage:
                 log.info("mount_changes_lost", reason=reason, effect=MISSED_NOTIFICATIONS)
-                self._gap(tracked_s=math.inf)
+                self._record_gap(tracked_s=math.inf)
                 self._feed = NO_FEED
                 self._last = 0
-                self._is_cached = False
+                self._is_in_outage = True
 
-    def _gap(self, *, tracked_s: float) -> None:
+    def _record_gap(self, *, tracked_s: float) -> None:
         """Record a gap, and invalidate the kernel's long-lived entries that no earlier gap has invalidated.
 
         The feed is complete again from `tracked_s` on, which is `inf` at the start of an outage. `_feed` and
-        `_is_cached` must still describe the state before the gap.
+        `_is_in_outage` must still describe the state before the gap.
         """
         assert self._lock.locked()
         now_s = time.monotonic()
         self._nodes.track(tracked_s)  # this also discards the `Interest`
         # The last gap has swept the replies before it, and those during an outage were short-lived.
-        since_s = max(self._gap_s, _unexpired_since_s(now_s)) if self._is_cached else now_s
+        since_s = now_s if self._is_in_outage else max(self._gap_s, _unexpired_since_s(now_s))
         self._sweeper.sweep(since_s)
         if self._feed != NO_FEED:  # long-lived replies may still be on their way to the kernel
             self._sweeper.sweep(now_s - REPEAT_S, delay_s=REPEAT_S)
         self._gap_s = now_s
-        self._watched_s = -math.inf  # so that `poll` requests a new watch
+        self._watch_requested_s = -math.inf  # so that `poll` requests a new watch
 
 
 def _unexpired_since_s(now_s: float) -> float:

@@ -1,4 +1,4 @@
-"""Bounds the node table, by asking the kernel to drop the inodes that it has not asked about for longest.
+"""Bounds the node table, by asking the kernel to drop the inodes that have gone longest without a reply.
 
 A node is removed only when the kernel forgets it, so an inode that is in use stays, whatever the limit.
 Eviction runs in rounds, on a thread that starts when the table has grown beyond the limit. A round sends the *prune*
@@ -22,7 +22,7 @@ from dfs.mount.fuse.invalidation import Notification
 from dfs.net.parts import Kind
 from dfs.runtime.log import get_logger
 
-ROUNDS_PER_LIMIT: Final = 10  # a round follows each tenth of the limit in new entries, and makes room for as many
+ROUNDS_PER_LIMIT: Final = 10  # the limit divided by this is the size of a round
 PRUNED_MAX: Final = 1000  # nodes in one notification
 
 log = get_logger(__name__)
@@ -35,6 +35,7 @@ class Evictor:
         self._nodes = nodes
         self._notify = notify
         self._limit = limit
+        # A round runs after this many new entries, and makes room for as many.
         self._round_size = max(1, limit // ROUNDS_PER_LIMIT)
         self._added_count = 0  # entries since the last round
         self._can_prune = True  # until the kernel refuses

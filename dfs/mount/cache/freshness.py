@@ -1,7 +1,10 @@
 """The rule for when the mount may use what it has cached. Every cache asks this module, and none decides by itself.
 
-Each cached reply (a status, a listing, the revision of an open file, or the kernel's pages of it) keeps the time at
-which it was *requested*. It reflects all changes that completed before then. The rule:
+The change feed (`dfs.mount.feed`) reports the changes of other clients; a *gap* is a period whose changes it has lost.
+It covers only the inodes that the mount *watches* (`dfs.mount.cache.interest`).
+
+Each cached reply (a status, a listing, the revision of an open file, or the kernel's pages of it) keeps `asked_s`, the
+`time.monotonic` at which it was *requested*. It reflects all changes that completed before then. The rule:
 
     A reply may be used only if it was requested after the last event that may have made it stale.
 
@@ -25,10 +28,6 @@ A cache of names or attributes chooses its check as follows:
 
 While the feed is down, changes go unreported. Names and attributes then expire after `ANSWER_AGE_MAX_S`. Open files
 keep their revisions until the feed is back, so that programs can read and write during an outage of the masters.
-
-The change feed (`dfs.mount.feed`) reports the changes of other clients; a *gap* is a period whose changes it has lost.
-It covers only the inodes that the mount *watches* (`dfs.mount.cache.interest`).
-Times are those of `time.monotonic`, and `asked_s` is the time at which a reply was requested.
 """
 
 import math
@@ -59,12 +58,11 @@ class Freshness:
     def __init__(self) -> None:
         # `Nodes.reset_interest` sets it after each gap. Until then it is None, and the feed reports all inodes.
         self.interest: Interest | None = None
-        # If the feed fails at time 5 and resumes at 8, the next three are (inf, 5, unchanged) and then (8, 8, 8).
-        self._tracked_s = math.inf  # the feed has reported every change since this time
-        self._gap_s = 0.0  # names and attributes from before this time are stale
-        self._resumed_s = 0.0  # the revisions of open files from before this time are stale
+        self._tracked_s = math.inf  # the feed has reported every change since this time; `inf` while it is down
+        self._gap_s = 0.0  # when the feed last failed or resumed; earlier names and attributes are stale
+        self._resumed_s = 0.0  # when the feed last resumed; earlier revisions of open files are stale
         self._changed_s: dict[int, float] = {}  # when each inode last changed, also for those without a node
-        self._changed_floor_s = 0.0  # when `_changed_s` was last emptied; it stands for all other inodes
+        self._changed_floor_s = 0.0  # when `_changed_s` was last emptied; any inode may have changed until then
 
     # --- events ---------------------------------------------------------------------------------------------
 

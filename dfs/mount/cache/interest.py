@@ -12,7 +12,7 @@ The feed now *covers* the replies about that inode that were requested from 1.0 
 lack. That time is the inode's `since_s`. `dfs.mount.cache.freshness` compares it with the time of a request, and keeps
 a reply that is not covered out of the caches.
 
-This module only keeps the books. `dfs.mount.feed` calls `take`, and sends the registrations.
+This module does no I/O. `dfs.mount.feed` calls `take`, and sends the registrations.
 """
 
 import math
@@ -22,7 +22,8 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Final
 
-POSITIONS_MAX: Final = 1000  # remembered, at least 5 s of polls; the reply to an older request is cached only briefly
+# The remembered positions span at least 5 s of polls. The reply to an older request is not covered.
+POSITIONS_MAX: Final = 1000
 ALWAYS: Final = -math.inf  # as a `since_s`: the feed has omitted no change of the inode
 
 
@@ -44,7 +45,7 @@ class Interest:
         self._lock = threading.Lock()
         # Oldest first: when the mount received a position, and that position. Later requests see the changes up to it.
         self._positions = deque([(ALWAYS, last)], maxlen=POSITIONS_MAX)
-        self._floor_s = ALWAYS  # the lowest `since_s` of an inode that is added now
+        self._excluded_before_s = ALWAYS  # set by `exclude_running_requests`
         self._pending: list[int] = []  # the inodes that are not yet registered
         self._pending_after = last  # the position from which the leader must replay their changes
 
@@ -60,14 +61,14 @@ class Interest:
         older status of a new inode, and the replay would invalidate that only after the program has continued.
         """
         with self._lock:
-            self._floor_s = time.monotonic()
+            self._excluded_before_s = time.monotonic()
 
     def add(self, inode: int, asked_s: float, *, is_new: bool = False) -> float:
         """Watch an inode from a request at `asked_s` on, and return its `since_s`. `is_new`: the request created it."""
         with self._lock:
             since_s = self.since_s.get(inode)
             if since_s is None:
-                since_s = self._replay_from(asked_s)
+                since_s = self._schedule_replay(asked_s)
                 if is_new and since_s <= asked_s:  # the replay covers the whole life of the inode
                     since_s = ALWAYS
                 self.since_s[inode] = since_s
@@ -79,14 +80,14 @@ class Interest:
         with self._lock:
             added = [inode for inode in inodes if inode not in self.since_s]
             if added:
-                since_s = self._replay_from(asked_s)
+                since_s = self._schedule_replay(asked_s)
                 self.since_s.update(dict.fromkeys(added, since_s))
                 self._pending += added
 
-    def _replay_from(self, asked_s: float) -> float:
+    def _schedule_replay(self, asked_s: float) -> float:
         """Make the next replay start before a request, and return the `since_s` of the inodes in its reply.
 
-        The result is later than `asked_s` if the request is older than all `_positions`, or was excluded.
+        The result is later than `asked_s` if the request is older than all `_positions` or than `_excluded_before_s`.
         """
         assert self._lock.locked()
         received_s, position = self._positions[-1]
@@ -97,7 +98,7 @@ class Interest:
             self._on_pending()
         elif position < self._pending_after:
             self._pending_after = position
-        return max(received_s, self._floor_s)
+        return max(received_s, self._excluded_before_s)
 
     def _position_before(self, asked_s: float) -> tuple[float, int]:
         """Return the latest item of `_positions` that precedes a request, or else the oldest one."""

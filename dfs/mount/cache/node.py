@@ -136,7 +136,7 @@ class Node:
         # XORed into st_ino in a snapshot. Otherwise `cp` would take a file for its live version, and refuse to copy it.
         self.salt = 0
         self.references = 0  # the kernel's lookup count
-        self.replied_s = time.monotonic()  # the kernel has had no reply about it since then
+        self.replied_s = time.monotonic()  # when the kernel last got a reply about it, or eviction last tried it
         self.slot: int | None = None  # of its record in the handover state
         self.created_s: float | None = None  # if this mount created it
         self.has_replaced = False  # it has taken the name of another file, so it never skips the trash
@@ -145,7 +145,7 @@ class Node:
         self.parent = parent
         self.name = name
         self.aliases: tuple[tuple[Node, str], ...] = ()  # other cached names, oldest first
-        self.alias_ids: tuple[tuple[int, str], ...] = ()  # the same, as the handover state has them
+        self.alias_ids: tuple[tuple[int, str], ...] = ()  # the same with the parents' IDs, for the handover state
         self.aliases_checked = -1  # `NodeTable._lost_names` when all its names were last known to be current
         # The result of the handlers' last check that its cached names are not stale, which saves repeating the check:
         # the path that the masters had for it, the (link count, ctime) of a hard-linked file, or "" for no result.
@@ -181,7 +181,7 @@ class Node:
         self.absent = {} if kind is Kind.DIRECTORY else NO_NAMES  # the handover slot of each long-lived negative dentry
         self.known_ctime_us = 0  # the caches reflect all changes of its entries up to this ctime
         self.listing: Listing | None = None
-        self.changes = 0  # counts changes of its entries; a listing requested before one is stale
+        self.changes = 0  # advances with each change of its entries, so that a listing in flight is not cached
         self.listed_s = 0.0  # when the kernel began to cache its entries
         # From these four, `dfs.mount.handlers.names` decides whether to fetch a listing instead of a single name.
         self.is_large = False  # it has more than one page of entries
@@ -201,9 +201,9 @@ class Node:
         """Return whether the kernel may cache the attributes, and so needs invalidations."""
         if self.is_in_trash:
             if self.kind is not Kind.DIRECTORY:
-                return False  # a write through a hard link or a descriptor restricts a deleted file to its owner
+                return False  # a write through a hard link or a descriptor can restrict its permissions to the owner
             parent_name = self.path.split("/")[-2]
-            return parent_name != paths.TRASH_NAMES[-1]  # directly in `trash`, a later deletion can take its name
+            return parent_name != paths.TRASH_NAMES[-1]  # directly in `trash`, a later deletion can reuse the name
         return not (self.is_uncached or self.kernel_size.is_refreshing(time.monotonic()))
 
     def names(self) -> list[tuple[Node, str]]:

@@ -62,12 +62,12 @@ class NodeTable:
         self._nodes = {ROOT: self.root}  # by node ID
         self._by_inode: dict[int, Node] = {}  # the nodes outside the snapshots
         self._absent_count = 0  # long-lived negative dentries in all directories
-        # A counter that advances when a node loses a name. While it is unchanged, `_make_alias` does not search a
-        # node's aliases for lost ones. A directory has no aliases, so its names need not be counted.
+        # Advances when any node loses a name. While it is unchanged, `_retire_name` need not check a node's aliases.
+        # A directory has no aliases, so the loss of its name need not be counted.
         self._lost_names = 0
         self._vacated: OrderedDict[tuple[int, str], bool] = OrderedDict()  # by directory ID and name, oldest first
         # No file that was created before this time skips the trash. A successor does not know which names were vacated,
-        # so its first files may replace others.
+        # so it cannot tell whether its first files replace others.
         self._scratch_since_s = young_until_s(time.monotonic()) if is_successor else -math.inf
         with self._lock:
             self._bind_root()
@@ -104,7 +104,7 @@ class NodeTable:
         return self._by_inode.get(inode)
 
     def is_uncached(self, node_id: int) -> bool:
-        """Return whether the attributes of a node need no invalidation."""
+        """Return whether a node exists and its attributes need no invalidation (`Node.may_be_cached` is false)."""
         node = self._nodes.get(node_id)
         return node is not None and not node.may_be_cached()
 
@@ -217,7 +217,7 @@ class NodeTable:
         self._handover.records.drop(slots)
         node.slot = None
         self._absent_count -= len(node.absent)
-        node.absent = NO_NAMES  # a killed process's lookup may be running, and must not add a negative dentry
+        node.absent = NO_NAMES  # so that `add_absent` refuses a lookup that still runs for a killed process
         self.unlinked.discard(node)
         for parent, name in node.names():
             del parent.children[name]
@@ -272,11 +272,11 @@ class NodeTable:
         assert self._lock.locked()
         if node.id == ROOT:
             return
-        was_vacated = self._vacated.pop((parent.id, name), False)
+        was_vacated = self._vacated.pop((parent.id, name), False)  # see `is_scratch`
         if was_vacated:
             node.has_replaced = True
         if node.parent is not parent or node.name != name:
-            self._make_alias(node, parent, name)
+            self._retire_name(node, parent, name)
             node.parent = parent
             node.name = name
         previous = parent.children.get(name)
@@ -286,8 +286,8 @@ class NodeTable:
         self._clear_absent(parent, name)
         self.unlinked.discard(node)
 
-    def _make_alias(self, node: Node, new_parent: Node, new_name: str) -> None:
-        """Turn the most recent name of a node into an alias (a further hard link), before it gets another."""
+    def _retire_name(self, node: Node, new_parent: Node, new_name: str) -> None:
+        """Make room for a new most recent name: a file keeps the present one as an alias, and a directory loses it."""
         assert self._lock.locked()
         is_new_name = new_parent.children.get(new_name) is not node
         are_names_current = node.aliases_checked == self._lost_names
@@ -363,11 +363,8 @@ class NodeTable:
                 self.on_growth()
             return True
 
-    def has_dentry(self, directory: Node, name: str) -> bool:
-        """Forget the negative dentry for a name, and return whether the kernel may have a dentry of either kind.
-
-        If so, the caller must invalidate it.
-        """
+    def prepare_invalidation(self, directory: Node, name: str) -> bool:
+        """Forget the negative dentry for a name. Return whether there is a dentry that the caller must invalidate."""
         with self._lock:
             was_absent = self._clear_absent(directory, name)
             return was_absent or name in directory.children

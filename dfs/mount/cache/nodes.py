@@ -82,24 +82,21 @@ class Nodes(NodeTable):
             cached, _ = self._statuses.get(node.id, _NO_STATUS)
             node.changed_s = time.monotonic()
             is_undisturbed = self.freshness.is_undisturbed(asked_s, node)  # by other clients, and by gaps in the feed
-            replaces_cached = is_undisturbed and (cached is None or status.ctime_us >= cached.ctime_us)
-            if replaces_cached:
+            if is_undisturbed and (cached is None or status.ctime_us >= cached.ctime_us):
                 # If the feed has covered the whole call, the status counts as requested now.
                 valid_at_s = node.changed_s if self.freshness.is_tracked(asked_s) else asked_s
                 self._store(node, status, valid_at_s)
+                # A file with one name is in only one listing, which can be updated.
+                parent = node.parent
+                if status.link_count == 1 and parent is not None and (listing := parent.listing) is not None:
+                    listed = listing.entries.get(node.name)
+                    if listed is not None and listed.inode == node.inode:
+                        listing.entries[node.name] = status
+                        parent.changes += 1
+                        return
             elif not is_undisturbed or (cached is not None and is_set_back(status.ctime_us, cached.ctime_us)):
                 # Another client may have changed it, or the cluster time may have been reset between the two ctimes.
                 self._statuses.pop(node.id, None)  # it is unknown which of the two statuses is the later one
-
-            # A file with one name is in only one listing, which can be updated.
-            parent = node.parent
-            listing = None if parent is None else parent.listing
-            if replaces_cached and status.link_count == 1 and parent is not None and listing is not None:
-                listed = listing.entries.get(node.name)
-                if listed is not None and listed.inode == node.inode:
-                    listing.entries[node.name] = status
-                    parent.changes += 1
-                    return
             self.freshness.inode_changed(node.inode)  # no listing may supply its status any more
 
     def _store(self, node: Node, status: FileStatus, asked_s: float) -> None:
@@ -109,7 +106,8 @@ class Nodes(NodeTable):
         if node.is_in_trash:
             return
         previous, _ = self._statuses.pop(node.id, _NO_STATUS)
-        # A `GrowingStatus` marks a file that grows by record appends, which the feed omits. The mark lasts a revision.
+        # A `GrowingStatus` marks a file that grows by record appends, which the feed omits. The mark is kept until the
+        # version changes.
         if isinstance(previous, GrowingStatus) and previous.version == status.version:
             status = growing(status)
         self._statuses[node.id] = status, asked_s
@@ -159,7 +157,6 @@ class Nodes(NodeTable):
     # --- local changes --------------------------------------------------------------------------------------
 
     def entry_added(self, parent: Node, name: str, status: FileStatus) -> None:
-        """Update the caches for an entry that this mount has created."""
         with self._lock:
             self._add_entry(parent, name, status)
 
@@ -200,7 +197,9 @@ class Nodes(NodeTable):
                 self._save(moved)
             if target is not None and target is not moved:
                 self._record_unlink(target)
-            return moved if source is None or source is moved else None
+            if source is not None and source is not moved:  # the kernel had another file under the old name
+                return None
+            return moved
 
     def entries_exchanged(self, first: tuple[Node, str], second: tuple[Node, str], status: FileStatus) -> None:
         """Update the caches for an exchange by this mount; `status` is what `second` names now. Idempotent."""
@@ -222,7 +221,7 @@ class Nodes(NodeTable):
         if node is not None:
             node.has_replaced = True
             self._link(parent, name, node)
-            self._outdate(node)
+            self._drop_after_local_change(node)
             self._save(node)
 
     def _add_entry(self, parent: Node, name: str, status: FileStatus) -> None:
@@ -242,12 +241,12 @@ class Nodes(NodeTable):
 
     def _record_unlink(self, node: Node) -> None:
         """Record that a node has lost a name, which changes its link count and may have been its last one."""
-        self._outdate(node)
+        self._drop_after_local_change(node)
         if not node.names():
             self.unlinked.add(node)
 
-    def _outdate(self, node: Node) -> None:
-        """Discard the cached status of a node after a local change whose reply had none."""
+    def _drop_after_local_change(self, node: Node) -> None:
+        """Discard the cached status of a node, because the reply to the change had no new one."""
         node.changed_s = time.monotonic()
         node.attributes_s = NEVER
         self._statuses.pop(node.id, None)
@@ -275,7 +274,7 @@ class Nodes(NodeTable):
             self.freshness.track(since_s)
 
     def watch_listed(self, entries: Iterable[FileStatus], asked_s: float) -> None:
-        """Make the change feed report entries that the caller keeps. `Freshness.is_listed_current` requires this."""
+        """Watch the entries of a listing that the caller caches itself, as `Freshness.is_listed_current` requires."""
         with self._lock:
             if (interest := self.freshness.interest) is not None:
                 interest.add_all((status.inode for status in entries), asked_s)
@@ -300,7 +299,9 @@ class Nodes(NodeTable):
                 inodes.append(_SNAPSHOT_EVENTS)
             if interest is self.freshness.interest:
                 interest.retain(inodes)
-            else:  # since the gap, the feed has reported all inodes, and `freshness` rejects earlier replies anyway
+            else:
+                # The first watch after a gap. Without a watch, the feed has reported all inodes, and `freshness`
+                # rejects the replies from before the gap.
                 interest.since_s = dict.fromkeys(inodes, ALWAYS)
                 self.freshness.interest = interest
             return inodes
@@ -311,15 +312,15 @@ class Nodes(NodeTable):
             self.freshness.inode_changed(inode)
             node = self._by_inode.get(inode)
             if node is not None:
-                self._drop_cached(node)
+                self._drop_after_remote_change(node)
             return node
 
     def snapshots_changed(self, node: Node) -> None:
         """Discard what is cached about a `.snapshot` directory."""
         with self._lock:
-            self._drop_cached(node)
+            self._drop_after_remote_change(node)
 
-    def _drop_cached(self, node: Node) -> None:
+    def _drop_after_remote_change(self, node: Node) -> None:
         node.remote_change_s = time.monotonic()
         node.no_xattrs_s = NEVER
         node.changes += 1

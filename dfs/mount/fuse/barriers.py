@@ -46,9 +46,9 @@ class _Barrier:
 
     is_lowered: Event
     raiser: int  # the thread whose request has raised it
-    # The thread of the last LOOKUP in the directory. The kernel sends one under the lock before it creates an entry, so
-    # the next GETATTR of this thread waits only if it is seen to resolve a path.
-    looking_up: int = _NO_THREAD
+    # The thread of the last LOOKUP in the directory. It may hold the lock, because the kernel sends a LOOKUP under the
+    # lock before it creates an entry. Its next GETATTR therefore waits only if it is seen to resolve a path.
+    lookup_thread: int = _NO_THREAD
 
 
 class Barriers:
@@ -64,7 +64,7 @@ class Barriers:
         self.raised.update({node_id: _Barrier(event, raiser) for node_id, event in events.items()})
 
     def is_raised(self, node_id: int) -> bool:
-        """Return whether the kernel must not cache the attributes of a node."""
+        """Return whether a node has a barrier, so that the kernel must not cache its attributes."""
         barrier = self.raised.get(node_id)
         return barrier is not None and not barrier.is_lowered.is_set()
 
@@ -73,7 +73,7 @@ class Barriers:
 
     def record_lookup(self, caller: k.Header) -> None:
         if (barrier := self.raised.get(caller.node)) is not None:
-            barrier.looking_up = caller.pid or _NO_THREAD
+            barrier.lookup_thread = caller.pid or _NO_THREAD
 
     def wait(self, caller: k.Header) -> None:
         """Wait for the barrier in the node of a GETATTR, unless the caller may hold the lock."""
@@ -85,9 +85,9 @@ class Barriers:
             return
         try:
             wait_s = RAISER_WAIT_S if caller.pid == barrier.raiser else UNKNOWN_WAIT_S
-            if caller.pid == barrier.looking_up:
+            if caller.pid == barrier.lookup_thread:
                 wait_s = 0.0
-                barrier.looking_up = _NO_THREAD
+                barrier.lookup_thread = _NO_THREAD
             while not barrier.is_lowered.wait(POLL_S):
                 if _is_resolving_path(caller.pid):
                     barrier.is_lowered.wait(RESOLVING_WAIT_S)

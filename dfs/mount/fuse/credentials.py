@@ -6,7 +6,8 @@ matters. If the process is not visible there, root has all capabilities and a us
 A Kubernetes pod with a user namespace sees its volume through an *ID-mapped mount*: its root may be UID 100000 on the
 host, and own the inodes with UID 0. If the mount permits that (`Feature.ALLOW_IDMAP`), only a request that creates an
 inode has IDs: those that the inode gets. Any other has `NO_ID`, and its IDs come from /proc too; a process that is not
-visible is then an unknown user without privileges. /proc shows host IDs, so `_host_id` converts those of inodes.
+visible is then an unknown user without privileges. /proc shows host IDs, so the IDs that are *stored* in inodes are
+converted before a comparison.
 """
 
 import os
@@ -28,19 +29,19 @@ _ID_MAPPED_MOUNT: Final = re.compile(r",idmapped\b.* - fuse\.dfs ")  # in a line
 
 def may_control_mount(caller: Header) -> bool:
     """Return whether the caller is the host's root or the user who mounted."""
-    return _host_uid(caller) in (ROOT_UID, os.getuid())
+    return _caller_host_uid(caller) in (ROOT_UID, os.getuid())
 
 
 def has_capability(caller: Header, capability: int) -> bool:
     """Return whether the caller has a capability on the host. Only root counts: others may have it in a namespace."""
-    return _host_uid(caller) == ROOT_UID and _is_effective(caller, capability)
+    return _caller_host_uid(caller) == ROOT_UID and _has_namespace_capability(caller, capability)
 
 
 def is_owner_or_root(caller: Header, owner: int) -> bool:
     """Return whether the caller is the owner of an inode, or root. A pod's root has no power over unmapped owners."""
     if _is_user(caller, owner):
         return True
-    return _is_user(caller, ROOT_UID) and _host_id(caller, "uid_map", owner) is not None
+    return _is_user(caller, ROOT_UID) and _stored_id_on_host(caller, "uid_map", owner) is not None
 
 
 def is_in_container(pid: int) -> bool:
@@ -68,7 +69,7 @@ def may_keep_setgid(caller: Header, gid: int) -> bool:
     """Return whether the caller is a member of a group or has CAP_FSETID, which counts for a pod's root too."""
     if caller.gid == gid:
         return True
-    is_privileged = _is_user(caller, ROOT_UID) and _is_effective(caller, CAP_FSETID)
+    is_privileged = _is_user(caller, ROOT_UID) and _has_namespace_capability(caller, CAP_FSETID)
     return is_privileged or _is_member(caller, gid)
 
 
@@ -94,7 +95,7 @@ def proc_status(thread: int) -> dict[str, str]:
     return {name: value for name, _, value in lines}
 
 
-def _host_uid(caller: Header) -> int:
+def _caller_host_uid(caller: Header) -> int:
     """Return the caller's file system UID on the host, or `NO_ID`. Not for a request that creates an inode."""
     if caller.uid != NO_ID:
         return caller.uid
@@ -103,10 +104,10 @@ def _host_uid(caller: Header) -> int:
 
 
 def _is_user(caller: Header, uid: int) -> bool:
-    """Return whether the caller is the user that inodes name by `uid`."""
+    """Return whether the caller is the user with the stored ID `uid`."""
     if caller.uid != NO_ID:
         return caller.uid == uid
-    return _host_uid(caller) == _host_id(caller, "uid_map", uid)
+    return _caller_host_uid(caller) == _stored_id_on_host(caller, "uid_map", uid)
 
 
 def _is_member(caller: Header, gid: int) -> bool:
@@ -115,11 +116,11 @@ def _is_member(caller: Header, gid: int) -> bool:
     if caller.gid != NO_ID:
         return str(gid) in groups
     groups += _status_field(caller.pid, "Gid")[-1:]  # the file system GID
-    return _host_id(caller, "gid_map", gid) in [int(group) for group in groups]
+    return _stored_id_on_host(caller, "gid_map", gid) in [int(group) for group in groups]
 
 
-def _is_effective(caller: Header, capability: int) -> bool:
-    """Return whether the caller has a capability in its own user namespace. One that is not visible has all."""
+def _has_namespace_capability(caller: Header, capability: int) -> bool:
+    """Return whether the caller has a capability in its user namespace. A caller that is not visible has all."""
     words = _status_field(caller.pid, "CapEff")
     if not words:
         return True
@@ -127,21 +128,21 @@ def _is_effective(caller: Header, capability: int) -> bool:
     return bool(mask & (1 << capability))
 
 
-def _host_id(caller: Header, map_name: str, inode_id: int) -> int | None:
-    """Return the host ID as which the caller's mount shows an inode's UID or GID, or None if it is unmapped.
+def _stored_id_on_host(caller: Header, map_name: str, stored_id: int) -> int | None:
+    """Return the host ID as which the caller's mount shows a stored UID or GID, or None if it is unmapped.
 
     A request does not name its mount, so if the caller has any ID-mapped dfs mount, the map of its user namespace
     (`map_name`) is applied. That works because a container runtime maps either all volumes of a pod or none, with the
     pod's namespace. The result is wrong for a process in a further namespace inside such a pod.
     """
     with suppress(OSError):
-        mapped = _mapped_id(read_proc(caller.pid, map_name), inode_id)
-        if mapped != inode_id and _ID_MAPPED_MOUNT.search(read_proc(caller.pid, "mountinfo")):
+        mapped = _apply_id_map(read_proc(caller.pid, map_name), stored_id)
+        if mapped != stored_id and _ID_MAPPED_MOUNT.search(read_proc(caller.pid, "mountinfo")):
             return mapped
-    return inode_id
+    return stored_id
 
 
-def _mapped_id(id_map: str, inner_id: int) -> int | None:
+def _apply_id_map(id_map: str, inner_id: int) -> int | None:
     """Return the host ID for an ID of a user namespace by the text of its uid_map or gid_map; None if it has none."""
     for line in id_map.splitlines():
         first_inner_id, first_host_id, count = map(int, line.split())

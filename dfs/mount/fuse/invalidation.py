@@ -26,10 +26,11 @@ class Invalidator:
     def __init__(self, notify: Callable[[Notification], None]) -> None:
         self._notify = notify
         self._lock = threading.Lock()
-        # By the node ID of a directory; a queue exists exactly while a sender is assigned to it. It is a dictionary in
-        # order of arrival, so that duplicates collapse. A notification is keyed by its bytes, and a mark by itself.
+        # By the node ID of a directory. A queue exists exactly while a sender thread is assigned to it. Each queue is a
+        # dictionary in order of arrival, so that duplicates collapse: the key of a notification is its bytes, and that
+        # of an event (see `marks`) is the event itself.
         self._queues: dict[int, dict[bytes | Event, Notification | Event]] = {}
-        self._count = 0  # of the items in all queues
+        self._item_count = 0  # in all queues
         self._is_closed = False
         self._senders = ThreadPoolExecutor(max_workers=SENDERS_MAX, thread_name_prefix="dfs-mount-notices")
 
@@ -46,7 +47,7 @@ class Invalidator:
                 queue = self._queues.setdefault(directory, {})
                 key = b"".join(notification)
                 if key not in queue:
-                    self._count += 1
+                    self._item_count += 1
                 queue[key] = notification
         if not has_sender:
             self._notify(notification)
@@ -57,7 +58,7 @@ class Invalidator:
             marks = {directory: Event() for directory in self._queues}
             for directory, mark in marks.items():
                 self._queues[directory][mark] = mark
-            self._count += len(marks)
+            self._item_count += len(marks)
         return marks
 
     def wait(self, deadline: Deadline) -> None:
@@ -70,7 +71,7 @@ class Invalidator:
 
         A request that holds the kernel's lock of a directory would deadlock here.
         """
-        if self._count >= WAITING_MAX:
+        if self._item_count >= WAITING_MAX:
             for mark in self.marks().values():
                 mark.wait()
 
@@ -78,13 +79,12 @@ class Invalidator:
         """Start the sender of a directory; return False if no thread can be started."""
         assert self._lock.locked()  # the sender must not look for its queue before that exists
         try:
-            self._senders.submit(self._send_all, directory)
+            self._senders.submit(self._drain_queue, directory)
         except RuntimeError:
             return False
         return True
 
-    def _send_all(self, directory: int) -> None:
-        """Drain the queue of one directory."""
+    def _drain_queue(self, directory: int) -> None:
         while True:
             with self._lock:
                 queue = self._queues.get(directory)
@@ -93,7 +93,7 @@ class Invalidator:
                     return
                 oldest_key = next(iter(queue))
                 item = queue.pop(oldest_key)
-                self._count -= 1
+                self._item_count -= 1
             if isinstance(item, Event):
                 item.set()
                 continue

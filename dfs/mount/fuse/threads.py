@@ -20,8 +20,8 @@ from typing import Final
 from dfs.mount.fuse.standby import Standby
 from dfs.runtime.log import get_logger
 
-THREADS_MAX: Final = 256  # that handle requests; another one reads, and queues further requests
-USER_THREADS_MAX: Final = 64  # that handle the requests of one UID
+THREADS_MAX: Final = 256  # concurrent handlers; one more thread reads, and queues further requests
+USER_THREADS_MAX: Final = 64  # concurrent handlers for one UID
 
 log = get_logger(__name__)
 
@@ -36,21 +36,21 @@ class RequestThreads:
         self._reader: int | None = None  # the ID of the thread that has the reader's role; None while it is vacant
         self._thread_count = 0
         self._idle_count = 0
-        self._running: Counter[int] = Counter()  # the admitted requests, by UID
+        self._running_by_uid: Counter[int] = Counter()  # the number of admitted requests
         self._running_count = 0
         self._backlogs: defaultdict[int, deque[Callable[[], None]]] = defaultdict(deque)  # the queued requests, by UID
         self._has_ended = False
 
     def start(self) -> None:
-        """Start the first thread. It does not wait for the device, because `serve` may have requests already."""
+        """Start the first thread. The timer wakes it, not the device, because `serve` may have requests already."""
         with self._lock:
             self._standby.arm_timer()
-            self._start_thread()
+            self._start_idle_thread()
 
     def end(self) -> None:
         """Make each thread exit once it is idle. Only the reader calls this, and then returns from `serve`.
 
-        It keeps its role, so no other thread reads again. Each thread that exits wakes the next idle one.
+        The reader keeps its role, so no other thread reads again. Each thread that exits wakes the next idle one.
         """
         with self._lock:
             self._has_ended = True
@@ -75,7 +75,7 @@ class RequestThreads:
                 return
             if not self._idle_count:
                 try:
-                    self._start_thread()
+                    self._start_idle_thread()
                 except RuntimeError as error:  # no thread reads until a request completes
                     log.warning("mount_has_no_more_threads", count=self._thread_count, reason=str(error))
             self._reader = None
@@ -99,9 +99,9 @@ class RequestThreads:
     def admit(self, uid: int) -> bool:
         """Return whether the limits allow another request of a user. If so, `finish` must follow it."""
         with self._lock:
-            if self._running_count >= THREADS_MAX or self._running[uid] >= USER_THREADS_MAX:
+            if self._running_count >= THREADS_MAX or self._running_by_uid[uid] >= USER_THREADS_MAX:
                 return False
-            self._running[uid] += 1
+            self._running_by_uid[uid] += 1
             self._running_count += 1
             return True
 
@@ -117,15 +117,15 @@ class RequestThreads:
 
     def finish(self, uid: int) -> None:
         """End an admitted request, and handle the queued ones that this permits."""
-        while queued := self._replace_with_queued(uid):
+        while queued := self._finish_and_admit_next(uid):
             uid, work = queued
             self.pause_reading()
             work()
 
-    def _replace_with_queued(self, finished_uid: int) -> tuple[int, Callable[[], None]] | None:
-        """End a request, and admit a queued one if the limits allow. Return its UID and its work."""
+    def _finish_and_admit_next(self, finished_uid: int) -> tuple[int, Callable[[], None]] | None:
+        """Return the UID and the work of the queued request that takes the place of a finished one, if any may."""
         with self._lock:
-            self._running[finished_uid] -= 1
+            self._running_by_uid[finished_uid] -= 1
             self._running_count -= 1
             for uid in self._backlogs:
                 if self.admit(uid):
@@ -142,7 +142,7 @@ class RequestThreads:
         return work
 
     def _stand_by(self) -> bool:
-        """Wait as an idle thread. Return True as the reader, or False at the end."""
+        """Wait as an idle thread. Return True once this thread is the reader, or False after `end`."""
         while not self._has_ended:
             self._standby.wait()
             with self._lock:
@@ -151,8 +151,7 @@ class RequestThreads:
                     return True
         return False
 
-    def _start_thread(self) -> None:
-        """Start an idle thread."""
+    def _start_idle_thread(self) -> None:
         assert self._lock.locked()
         threading.Thread(target=self._run, name="dfs-mount", daemon=True).start()
         self._thread_count += 1

@@ -2,8 +2,8 @@
 
 Optional features are detected from the flags of INIT, not from the kernel's version, so backports count.
 
-`Feature.ASYNC_DIO` is not requested, because the kernel keeps the pages that were read during such a write. `io_submit`
-therefore returns only when its request is complete.
+`Feature.ASYNC_DIO` is not requested, because pages that are read during an asynchronous direct write would keep the old
+bytes. `io_submit` therefore returns only when its request is complete.
 """
 
 import enum
@@ -36,13 +36,11 @@ class Feature(enum.IntFlag):
     AUTO_INVAL_DATA = 1 << 12
     READDIRPLUS = 1 << 13
     READDIRPLUS_AUTO = 1 << 14
-    ASYNC_DIO = 1 << 15  # never requested: pages that are read during such a write would keep the old bytes
+    ASYNC_DIO = 1 << 15  # never requested; see the module docstring
     WRITEBACK_CACHE = 1 << 16  # never requested: the kernel would ignore size changes by other clients
     PARALLEL_DIROPS = 1 << 18
     POSIX_ACL = 1 << 20  # the kernel fetches and enforces ACLs
-    ABORT_ERROR = 1 << 21
     MAX_PAGES = 1 << 22
-    CACHE_SYMLINKS = 1 << 23
     HANDLE_KILLPRIV_V2 = 1 << 28  # without it, a GETXATTR precedes each write
     SETXATTR_EXT = 1 << 29
     INIT_EXT = 1 << 30

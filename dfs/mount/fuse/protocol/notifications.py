@@ -29,12 +29,12 @@ _ENTRY_BODY: Final = struct.Struct("=QII")
 _STORE_BODY: Final = struct.Struct("=QQI4x")
 
 
-def resend() -> list[bytes | bytearray | memoryview]:
+def resend() -> list[Buffer]:
     """Return the notification that makes the kernel resend all unanswered requests."""
     return [REPLY_HEADER.pack(REPLY_HEADER.size, _RESEND, _NO_REQUEST)]
 
 
-def invalidate_inode(node: int, *, with_pages: bool) -> list[bytes | bytearray | memoryview]:
+def invalidate_inode(node: int, *, with_pages: bool) -> list[Buffer]:
     """Return the notification that invalidates the attributes of a node, and optionally its pages."""
     offset = 0 if with_pages else _NO_PAGES
     body = _INODE_BODY.pack(node, offset, _TO_THE_END)
@@ -50,20 +50,20 @@ def invalidated_node(notification: Sequence[Buffer]) -> int:
     return int(node) if offset < 0 else 0
 
 
-def store(node: int, data: Buffer, offset: int = 0) -> list[bytes | bytearray | memoryview]:
+def store(node: int, data: Buffer, offset: int = 0) -> list[Buffer]:
     """Return the notification that stores bytes of a file in the page cache, and extends its size to their end."""
     body = _STORE_BODY.pack(node, offset, len(data))
     return [REPLY_HEADER.pack(REPLY_HEADER.size + len(body) + len(data), _STORE, _NO_REQUEST), body, data]
 
 
-def invalidate_entry(parent: int, name: str, flags: int = EXPIRE_ONLY) -> list[bytes | bytearray | memoryview]:
-    """Return the notification that expires a dentry, so that its next use causes a lookup. Flags 0 remove it."""
+def invalidate_entry(parent: int, name: str, flags: int = EXPIRE_ONLY) -> list[Buffer]:
+    """Return the notification that expires a dentry, so that its next use causes a lookup. `flags=0` removes it."""
     encoded = encode_name(name)
     body = _ENTRY_BODY.pack(parent, len(encoded), flags) + encoded + b"\0"
     return [REPLY_HEADER.pack(REPLY_HEADER.size + len(body), _INVALIDATE_ENTRY, _NO_REQUEST), body]
 
 
-def prune(nodes: Sequence[int]) -> list[bytes | bytearray | memoryview]:
+def prune(nodes: Sequence[int]) -> list[Buffer]:
     """Return the notification that evicts those of the inodes that are unused. Before Linux 6.18, it gives EINVAL."""
     body = struct.pack(f"=I12x{len(nodes)}Q", len(nodes), *nodes)
     return [REPLY_HEADER.pack(REPLY_HEADER.size + len(body), _PRUNE, _NO_REQUEST), body]
