@@ -32,7 +32,7 @@ from dfs.mount.handlers.attribute_changes import AttributeChanges
 from dfs.mount.handlers.attributes import AttributeRequests
 from dfs.mount.handlers.closing import CloseRequests
 from dfs.mount.handlers.file_io import FileIo
-from dfs.mount.handlers.handler import Handler, Notify
+from dfs.mount.handlers.handler import Answer, Handler, Notify
 from dfs.mount.handlers.locks import LockRequests
 from dfs.mount.handlers.names import Names
 from dfs.mount.handlers.namespace import NamespaceRequests
@@ -55,7 +55,7 @@ from dfs.mount.write_back.sender import Sender
 from dfs.net.messages import KeyRights
 from dfs.net.parts import Kind
 
-type _Answer = tuple[bytes | bytearray | memoryview, ...]  # the parts of the body of a reply
+type _Reply = tuple[bytes | bytearray | memoryview, ...]  # the parts of its body
 
 _MUTATING: Final = frozenset(
     {
@@ -119,7 +119,7 @@ class Filesystem:
         handover = handover or HandoverState()
         inherited = handover.mount_info()
         is_successor = inherited is not None
-        info = inherited or _describe(client, path, features, is_hard=is_hard)
+        info = inherited or _fetch_mount_info(client, path, features, is_hard=is_hard)
         features = k.Feature(info.features)
         self._calls = handover.calls
         self._delegation_calls = client.delegations
@@ -157,16 +157,17 @@ class Filesystem:
             has_close_to_open=has_close_to_open,
             pods=pods,
         )
-        # The holder of locks and delegations comes before any commit, which may need its fencing token.
+        # The holder of locks and delegations must exist before `_restore_handles` starts commits, which may need its
+        # fencing token.
         self._holder = DelegatingHolder(
             client, handover, self._files.locked_files, self._may_write, self._grants.refresh
         )
-        self._unanswered = self._restore_handles(handover)
+        self._restored_handles = self._restore_handles(handover)
         self._lease = OpenFileLease(client, handover.lease_id(), self._open_nodes, self._nodes.unlinked)
         self._start_background_work(is_successor=is_successor, has_feed=k.Feature.HAS_EXPIRE_ONLY in features)
         self._evictor = Evictor(self._nodes, notify, limit=cached_inodes)
 
-        # The table of handlers. The lock handlers come last, because they wrap some of the others.
+        # The table of handlers
         file_handlers = self._make_file_handlers(
             client,
             handover,
@@ -177,22 +178,7 @@ class Filesystem:
         )
         name_handlers = self._names.handlers | self._namespace.handlers | self._directories.handlers
         self.handlers = self._wrapped(self._statuses.handlers | name_handlers | file_handlers)
-        self._locks = LockRequests(
-            self._holder,
-            self._nodes,
-            notify,
-            self.handlers,
-            self._files.before_lock,
-            read_start=client.read_start,
-            catch_up=self._feed.catch_up,
-            flush=client.flush,
-            contents=self._contents,
-            handover=handover,
-            inherited=client.held_locks if is_successor else None,
-            sizes=sizes,
-            waits=self.waits,
-        )
-        self.handlers |= self._locks.handlers
+        self._add_lock_handlers(client, handover, notify, sizes, is_successor=is_successor)
         self._holder.start()
 
     def _make_names(
@@ -280,6 +266,33 @@ class Filesystem:
         )
         return self._opening.handlers | self._closing.handlers | io.handlers | attributes.handlers
 
+    def _add_lock_handlers(
+        self,
+        client: MountClient,
+        handover: HandoverState,
+        notify: Notify,
+        sizes: InodeSizes | None,
+        *,
+        is_successor: bool,
+    ) -> None:
+        """Complete `handlers`. The lock handlers come last, because they wrap some of the others."""
+        self._locks = LockRequests(
+            self._holder,
+            self._nodes,
+            notify,
+            self.handlers,
+            self._files.before_lock,
+            read_start=client.read_start,
+            catch_up=self._feed.catch_up,
+            flush=client.flush,
+            contents=self._contents,
+            handover=handover,
+            inherited=client.held_locks if is_successor else None,
+            sizes=sizes,
+            waits=self.waits,
+        )
+        self.handlers |= self._locks.handlers
+
     def _start_background_work(self, *, is_successor: bool, has_feed: bool) -> None:
         """Start renewing the lease of the open files, and following the change feed and the grants."""
         self._lease.start(is_renewed=not is_successor)
@@ -323,11 +336,11 @@ class Filesystem:
             handlers |= reports.around(handlers, _MUTATING)
         return handlers
 
-    def _mutate(self, handler: Handler, header: k.Header, body: k.Body) -> _Answer | None:
+    def _mutate(self, handler: Handler, header: k.Header, body: k.Body) -> Answer:
         """Run a handler whose mutations fail if the caller's session has lost a lock (`dfs.mount.remote.fencing`).
 
-        Whether it succeeds or fails, the masters' reply may show that another client has changed its directories
-        before (`dfs.mount.cache.directory_ctimes`). Those changes are then made visible too.
+        Whether it succeeds or fails, the masters' reply may reveal an earlier change by another client in the request's
+        directories (`dfs.mount.cache.directory_ctimes`). That change is then made visible too.
         """
         # This is the context manager `fencing.changing`, inlined for speed.
         scope = Scope(None, Sessions(session_of(header.pid)))
@@ -340,7 +353,7 @@ class Filesystem:
                 self._reveal_remote_changes(header, body)
 
     def _reveal_remote_changes(self, header: k.Header, body: k.Body) -> None:
-        """Update the caches of those directories of a request that another client has changed before it."""
+        """Update the caches of the directories of a request that lack a change by another client."""
         node_ids = [header.node]
         if isinstance(body, k.Rename):
             node_ids.append(body.new_parent)
@@ -386,7 +399,7 @@ class Filesystem:
 
     def prepare_resent(self, header: k.Header) -> None:
         """Close the handle that the previous daemon opened for a request without replying, if any."""
-        handle = self._unanswered.pop(header.unique & ~k.RESENT, None)
+        handle = self._restored_handles.pop(header.unique & ~k.RESENT, None)
         if handle is not None:  # it is of a file or of a directory; the other handler ignores it
             self._closing.handlers[k.Release](header, k.Release(handle))
             self._directories.handlers[k.ReleaseDirectory](header, k.ReleaseDirectory(handle))
@@ -400,7 +413,7 @@ class Filesystem:
         """Handle a signal to the process that waits for a request."""
         self._locks.interrupt(unique)
 
-    def undo(self, header: k.Header, body: k.Body, answer: _Answer) -> None:
+    def undo(self, header: k.Header, body: k.Body, answer: _Reply) -> None:
         """Forget the size, the handle and the references in a reply that a killed process did not receive."""
         resized = self._nodes.get(_resized_node(header, body, answer))
         if resized is not None:
@@ -453,7 +466,7 @@ class Filesystem:
                 self._holder.close()
 
 
-def _resized_node(header: k.Header, body: k.Body, answer: _Answer) -> int:
+def _resized_node(header: k.Header, body: k.Body, answer: _Reply) -> int:
     """Return the ID of the node whose cached size the kernel sets when it receives a reply, or 0."""
     match body:
         case k.Write() | k.Allocate() | k.SetAttributes():
@@ -470,7 +483,7 @@ def _resized_node(header: k.Header, body: k.Body, answer: _Answer) -> int:
 def _followed_by(handler: Handler, after: Callable[[], None]) -> Handler:
     """Return a handler that calls `after` if it succeeds."""
 
-    def handle(header: k.Header, body: k.Body) -> _Answer | None:
+    def handle(header: k.Header, body: k.Body) -> Answer:
         answer = handler(header, body)
         after()
         return answer
@@ -478,7 +491,7 @@ def _followed_by(handler: Handler, after: Callable[[], None]) -> Handler:
     return handle
 
 
-def _describe(client: MountClient, path: str, features: k.Feature, *, is_hard: bool | None) -> MountNote:
+def _fetch_mount_info(client: MountClient, path: str, features: k.Feature, *, is_hard: bool | None) -> MountNote:
     """Ask the cluster for what a new mount needs to know."""
     try:
         root = client.lookup(path)

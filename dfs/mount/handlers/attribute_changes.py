@@ -99,7 +99,7 @@ class AttributeChanges:
             return
         if content is not None and without_privileges(caller, status) != status.mode:
             # The whole mode is sent below. If it came from the cache, that could undo another client's chmod.
-            status = self._statuses.fetch_current(node)
+            status = self._statuses.fetch_effective(node)
         mode = without_privileges(caller, status)
         if mode != status.mode:
             with self._calls.unrecorded():  # after a crash, the next daemon derives this call from the mode again

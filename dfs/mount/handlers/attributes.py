@@ -6,21 +6,20 @@ are special:
 | Name | Meaning |
 | --- | --- |
 | `acl.ACCESS`, `acl.DEFAULT` | The POSIX ACLs. They arrive with each status, and are cached in the node. |
-| `PORTABLE_XATTR` | The metadata of an S3 object. A removal at most hides it; see dfs.mount.handlers.cleared. |
+| `PORTABLE_XATTR` | The metadata of an S3 object, in a form that tar and rsync can copy with the file. |
 | `STORED` | Not a stored attribute. Reading it commits all changes of the mount. |
 | `UNSTORED`, `ABANDONED` | Not stored either. They name the files whose commit has failed or was abandoned. |
 
-`PORTABLE_XATTR` lets tar and rsync copy that metadata with a file. Some programs remove every attribute that they have
-listed, which must neither fail nor erase the metadata. So a removal by a program that has listed it succeeds, but only
-hides it from that program. On a file without S3 metadata, it can be an ordinary attribute, which is removed.
+A removal of `PORTABLE_XATTR` never erases S3 metadata, but at most hides it (dfs.mount.handlers.cleared). On a file
+without S3 metadata, it can be an ordinary attribute, which is removed.
 
 SETATTR clears the set-id bits in these cases:
 
 - The kernel asks for that with a truncation (`SET_KILL_SUIDGID`).
 - A chown clears the bits that the file has before it (`_new_attributes`). If another client has set them unnoticed,
-  they are cleared afterwards (`_set_access`).
-- A chown of an open file has failed (`_set_access`).
-- The request has no fields, and the caller is the owner or root (`_set`).
+  they are cleared afterwards (`_set_mode_or_owner`).
+- A chown of an open file has failed (`_set_mode_or_owner`).
+- The request has no fields, and the caller is the owner or root (`_setattr`).
 
 dfs.mount.handlers defines the terms, such as *content* and *key*.
 """
@@ -64,7 +63,7 @@ from dfs.rules import acl
 
 UNSTORED_MAX: Final = 5  # paths in a message
 _SET_OWNER: Final = k.SET_UID | k.SET_GID  # masks for `k.SetAttributes.valid`
-_SET_ACCESS: Final = k.SET_MODE | _SET_OWNER
+_SET_MODE_OR_OWNER: Final = k.SET_MODE | _SET_OWNER
 _SET_ANY_MTIME: Final = k.SET_MTIME | k.SET_MTIME_NOW
 _ACLS: Final = (acl.ACCESS, acl.DEFAULT)
 _TRUSTED: Final = "trusted."  # namespace that is visible only with CAP_SYS_ADMIN
@@ -97,7 +96,7 @@ class AttributeRequests:
         self._shows_s3_metadata = shows_s3_metadata
         self._cleared = ClearedMetadata()
         self.handlers: dict[type[k.Body], Handler] = {
-            k.SetAttributes: self._set,
+            k.SetAttributes: self._setattr,
             k.GetXattr: self._get_xattr,
             k.ListXattr: self._list_xattrs,
             k.SetXattr: self._set_xattr,
@@ -106,7 +105,7 @@ class AttributeRequests:
 
     # --- SETATTR --------------------------------------------------------------------------------------------
 
-    def _set(self, header: k.Header, wanted: k.Body) -> tuple[bytes, ...]:
+    def _setattr(self, header: k.Header, wanted: k.Body) -> tuple[bytes, ...]:
         """Handle truncate, chmod, chown or utimensat. The bits of `wanted.valid` say which fields the request sets."""
         assert isinstance(wanted, k.SetAttributes), "the table of handlers"
         valid = wanted.valid
@@ -120,14 +119,15 @@ class AttributeRequests:
                 self._io.truncate_handle(header, node, wanted.handle, wanted.size, clears_set_ids=clears_set_ids)
             else:
                 self._io.truncate_path(header, node, wanted.size, clears_set_ids=clears_set_ids)
-        if content is not None and valid & _SET_ACCESS:
-            self._set_access(header, content, wanted)
-        elif valid & (_SET_ACCESS | _SET_ANY_MTIME | k.SET_ATIME):  # the atime is not stored, but it changes the ctime
+        if content is not None and valid & _SET_MODE_OR_OWNER:
+            self._set_mode_or_owner(header, content, wanted)
+        elif valid & (_SET_MODE_OR_OWNER | _SET_ANY_MTIME | k.SET_ATIME):
+            # The atime is not stored, but setting it changes the ctime.
             self._changes.set_attributes(node, self._new_attributes(header, node, wanted))
         if not valid:
             # A request without fields is chown(-1, -1), which clears the set-id bits. The kernel sends the same request
             # before a write, so it must not fail for a non-owner, nor clear the bits of a caller with CAP_FSETID.
-            owner_uid, _ = self._grants.owners.shown(self._statuses.current(node))
+            owner_uid, _ = self._grants.owners.shown(self._statuses.effective(node))
             if is_owner_or_root(header, owner_uid):
                 self._changes.drop_privileges(header, node, unless_capable=True)
         if valid & k.SET_ATIME:
@@ -139,7 +139,7 @@ class AttributeRequests:
         with node.kernel_size.replacing():
             return (self._statuses.attributes_reply(node),)
 
-    def _set_access(self, header: k.Header, content: Content, wanted: k.SetAttributes) -> None:
+    def _set_mode_or_owner(self, header: k.Header, content: Content, wanted: k.SetAttributes) -> None:
         """Change the mode or the owner of an open file.
 
         `content.failed_chown` has `SET_UID` or `SET_GID` while the last change of that ID has failed. The file then
@@ -172,7 +172,7 @@ class AttributeRequests:
             if cleared_mode != status.mode:
                 mode = cleared_mode & PERMISSIONS
         if valid & _SET_OWNER:
-            uid, gid = self._grants.owners.stored(wanted.uid, wanted.gid, lambda: self._statuses.current(node).gid)
+            uid, gid = self._grants.owners.stored(wanted.uid, wanted.gid, lambda: self._statuses.effective(node).gid)
             new = NewAttributes(
                 mode=mode,
                 uid=uid if valid & k.SET_UID else None,
@@ -189,14 +189,14 @@ class AttributeRequests:
         """Return the status whose set-id bits a chown clears.
 
         It is fetched, except for a file that this mount has just created without such bits. If another client has set
-        them since, the result of the chown shows them, and `_set_access` clears them then.
+        them since, the result of the chown shows them, and `_set_mode_or_owner` clears them.
         """
         content = self._contents.get(node)
         if content is not None and content.is_new:
             status = content.status
             if not status.mode & SET_IDS:
                 return status
-        return self._statuses.fetch_current(node)
+        return self._statuses.fetch_effective(node)
 
     # --- extended attributes --------------------------------------------------------------------------------
 
@@ -207,26 +207,26 @@ class AttributeRequests:
                 self._files.commit_all()
             except PermissionError:  # with EACCES, the caller could not tell a denied commit from a denied getxattr
                 raise os_error(errno.EKEYREJECTED) from None
-            return _sized(b"yes", size)
+            return _xattr_reply(b"yes", size)
         if name == UNSTORED and may_control_mount(header):
-            return _sized(_summary(self._files.failed_paths()), size)
+            return _xattr_reply(_summary(self._files.failed_paths()), size)
         if name == ABANDONED and may_control_mount(header):
-            return _sized(_summary(self._files.abandoned.unreported_paths()), size)
-        if _is_hidden(name):
+            return _xattr_reply(_summary(self._files.abandoned.unreported_paths()), size)
+        if _is_reserved(name):
             raise os_error(errno.EOPNOTSUPP)
         if name in _ACLS:
-            node = self._statuses.with_attributes(header)  # with current ACLs
+            node = self._statuses.node_with_acls(header)
             value = node.acls.get(name)
         else:
             value = self._statuses.xattrs(self._nodes[header.node]).get(name)
         if value is None or (name == PORTABLE_XATTR and self._hides_metadata(header)):
             raise os_error(errno.ENODATA)
-        return _sized(value, size)
+        return _xattr_reply(value, size)
 
     def _list_xattrs(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         (size,) = body
         node = self._nodes[header.node]
-        names = [name for name in self._statuses.xattrs(node) if not _is_hidden(name)]
+        names = [name for name in self._statuses.xattrs(node) if not _is_reserved(name)]
         public = [name for name in names if not name.startswith(_TRUSTED)]
         if public != names and not has_capability(header, CAP_SYS_ADMIN):
             names = public
@@ -234,11 +234,11 @@ class AttributeRequests:
             self._cleared.record_listing(header)  # a removal by this program will hide it instead of failing
             if self._hides_metadata(header):
                 names.remove(PORTABLE_XATTR)
-        return _sized(b"".join(paths.encode_name(name) + b"\0" for name in names), size)
+        return _xattr_reply(b"".join(paths.encode_name(name) + b"\0" for name in names), size)
 
     def _set_xattr(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         name, value, flags = body
-        if _is_hidden(name):
+        if _is_reserved(name):
             raise os_error(errno.EOPNOTSUPP)
         node = self._nodes[header.node]
         if (content := self._contents.get(node)) is not None:
@@ -262,8 +262,8 @@ class AttributeRequests:
 
     def _new_acl(self, header: k.Header, value: bytes) -> NewAttributes:
         """Return the change that sets an access ACL. Like chmod, it clears setgid unless the caller is in the group."""
-        node = self._statuses.with_attributes(header)
-        status = self._statuses.current(node)
+        node = self._statuses.node_with_acls(header)
+        status = self._statuses.effective(node)
         mode = None
         if status.mode & stat.S_ISGID:
             _, gid = self._grants.owners.shown(status)
@@ -299,7 +299,7 @@ class AttributeRequests:
                 raise
 
 
-def _is_hidden(name: str) -> bool:
+def _is_reserved(name: str) -> bool:
     """Return whether an extended attribute is not accessible through the mount."""
     return name == MOUNT_XATTR or (name.startswith(SYSTEM_XATTRS) and name not in _ACLS)
 
@@ -312,7 +312,7 @@ def _summary(file_paths: list[str]) -> bytes:
     return text.encode()
 
 
-def _sized(value: bytes, size: int) -> tuple[bytes, ...]:
+def _xattr_reply(value: bytes, size: int) -> tuple[bytes, ...]:
     """Return the reply for a buffer of `size` bytes: the value, or its length if `size` is 0."""
     if not size:
         return (k.written(len(value)),)

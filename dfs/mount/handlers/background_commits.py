@@ -74,7 +74,7 @@ class BackgroundCommits:
         try:
             if not self.is_stopped:
                 task()
-        finally:  # only now, so that a file whose commit hangs takes one thread
+        finally:  # not before the task, so that a file whose commit hangs occupies only one thread
             self._queued.discard(subject)
 
     def _commit(self, content: Content) -> None:
@@ -97,10 +97,10 @@ class BackgroundCommits:
         self.retrying.add(content)
 
     def release_later(self, content: Content) -> None:
-        """Remove a user from a closed file, and a reference from its node. This may commit, so another thread does."""
-        self._services.background.submit(self._release_held, content)
+        """Remove a user from a closed file, and a reference from its node, in the background because it may commit."""
+        self._services.background.submit(self._release_and_forget, content)
 
-    def _release_held(self, content: Content) -> None:
+    def _release_and_forget(self, content: Content) -> None:
         self._release(content)
         self._services.nodes.forget(content.node.id, 1)
 

@@ -19,7 +19,7 @@ HIDDEN_S: Final = 60.0  # limited, so that a later backup by the same process gr
 
 
 class ClearedMetadata:
-    """Which program must not see the attribute of which file. A program is a process group. Thread-safe."""
+    """Records from which programs the attribute of each file is hidden. A program is a process group. Thread-safe."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()

@@ -1,4 +1,4 @@
-"""Resolves file handles, as used by open_by_handle_at(2) and NFS servers.
+"""Resolves file handles, as used by open_by_handle_at(2) and NFS servers. They are not the handles of open files.
 
 A handle contains a FUSE node ID. If the kernel no longer has that inode, it looks up "." in it, and then ".." until it
 reaches a directory that it knows. The daemon may have forgotten the node too, but outside snapshots its ID encodes the

@@ -9,10 +9,6 @@ records that a thread has gone on to another request, so its append is complete.
 
 Each change carries a secret from the handle's `draft`, by which the masters keep the changes through one handle as one
 version of the file (dfs.mount.remote.drafts). dfs.mount.handlers defines the other terms.
-
-Three methods give a status to a content. `update` is for any status that was fetched. Dirty data can keep it from
-adopting a later revision, so `catch_up` follows where the size must be right, and commits that data.
-`update_after_change` replaces `update` for the reply to a change that has bypassed the content.
 """
 
 import contextlib
@@ -82,15 +78,13 @@ class FileIo:
             k.CopyRange: self._copy,
         }
 
-    def _refreshed(self, handle: int) -> OpenFile:
-        """Return an open file, after fetching its current size."""
+    def _file_with_current_size(self, handle: int) -> OpenFile:
         file = self._files.by_handle(handle)
-        status = self._update(file.content)
-        file.content.catch_up(status)
+        status = self._fetch_and_update(file.content)
+        file.content.catch_up(status)  # commits the dirty data that has kept `update` from adopting a later revision
         return file
 
-    def _update(self, content: Content) -> FileStatus:
-        """Fetch the current status of an open file, pass it to its content, and return it."""
+    def _fetch_and_update(self, content: Content) -> FileStatus:
         asked_s = time.monotonic()
         status = self._statuses.fetch(content.node)
         content.update(status, asked_s)
@@ -142,7 +136,7 @@ class FileIo:
         handle, offset, whence = body
         file = self._files.by_handle(handle)
         content = file.content
-        status = self._statuses.current(file.node)
+        status = self._statuses.effective(file.node)
         if content.dirty_status() is None and status.version != content.status.version:
             content.update(status)
         size = max(status.size, content.size)
@@ -219,14 +213,14 @@ class FileIo:
             writing.admit_rewrite(content)
         content.add_writer(session_of(caller.pid))
         # The reply with the layout includes the status, so one request is enough in either case.
-        layout = self._files.layout(content.node) if size == 0 else None
-        status = self._update(content) if layout is None else layout.status
+        layout = self._files.fetch_layout(content.node) if size == 0 else None
+        status = self._fetch_and_update(content) if layout is None else layout.status
         if clears_set_ids:
             if layout is not None:  # `drop_privileges` takes the mode from the content, which has not seen this status
                 content.update(layout.status)
             self._changes.drop_privileges(caller, node)
         secret = file.draft.for_truncation(time.monotonic())
-        self._resize(caller, content, size, status=status, layout=layout, draft=secret)
+        self._resize(caller, content, size, status=status, layout=layout, secret=secret)
 
     def truncate_path(self, caller: k.Header, node: Node, size: int, *, clears_set_ids: bool) -> None:
         """Change the size of a file, as truncate(2) does. No close will follow, so this commits immediately."""
@@ -241,7 +235,7 @@ class FileIo:
             is_behind = content.is_late and revision_of(status) > revision_of(content.status)
             layout = None
             if is_behind and size == 0:
-                layout = self._files.layout(node)
+                layout = self._files.fetch_layout(node)
             self._resize(caller, content, size, status=status, layout=layout, is_immediate=True)
         finally:
             self._files.contents.release(content)
@@ -254,10 +248,10 @@ class FileIo:
         *,
         status: FileStatus,
         layout: Layout | None,
-        draft: bytes = b"",
+        secret: bytes = b"",
         is_immediate: bool = False,
     ) -> None:
-        """Truncate or extend a content. `status` was just fetched, and `draft` is the secret of the handle, if any.
+        """Truncate or extend a content. `status` was just fetched, and `secret` is from the handle's draft, if any.
 
         - With `layout`, the current extents of a file that is being emptied, the earlier changes are dropped. The
           truncation can wait for the commit of the data that follows, unless `is_immediate`.
@@ -269,7 +263,7 @@ class FileIo:
         # With the same size only the mtime changes. That is skipped if the key may only append: it would be denied.
         if size != content.size or self._files.may_change(content.node):
             is_resent = bool(caller.unique & k.RESENT)
-            resizing.truncate(content, size, layout, draft=draft, is_immediate=is_immediate, is_resent=is_resent)
+            resizing.truncate(content, size, layout, draft=secret, is_immediate=is_immediate, is_resent=is_resent)
         elif is_immediate:
             content.commit()
 
@@ -278,7 +272,7 @@ class FileIo:
         handle, offset, length, mode = body
         if mode not in _ALLOCATE_MODES:
             raise os_error(errno.EOPNOTSUPP)
-        file = self._refreshed(handle)
+        file = self._file_with_current_size(handle)
         content = file.content
         content.settle()  # resolves the changes of an earlier failed commit, which can change the size
         self._changes.drop_privileges(header, file.node, unless_capable=True)
@@ -318,8 +312,8 @@ class FileIo:
         self._check_room(self._files.by_handle(source_handle).content, self._files.by_handle(target_handle).content)
         self._files.by_handle(source_handle).commit(header)
         self._files.by_handle(target_handle).commit(header)
-        source = self._refreshed(source_handle)
-        target = self._refreshed(target_handle)
+        source = self._file_with_current_size(source_handle)
+        target = self._file_with_current_size(target_handle)
         asked_s = time.monotonic()
         target.has_written = True
         size = source.content.size

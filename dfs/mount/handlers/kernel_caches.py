@@ -9,7 +9,8 @@ cases:
 2. The pages have the current revision. The kernel keeps them, and nothing changes.
 3. The pages are outdated, and the reply makes the kernel drop them. The daemon does not see when that happens, and a
    concurrent open must not keep them meanwhile. So `cached_revision` becomes `NO_REVISION`, and the new revision waits
-   in `OpenFile.revision`. The first request with the new handle proves that they are gone, and calls `confirm_pages`.
+   in `OpenFile.unconfirmed_revision`. The first request with the new handle proves that the old pages are gone, and
+   calls `confirm_pages`.
 
 dfs.mount.data.page_cache follows the changes of other clients while the file stays open.
 """
@@ -33,7 +34,7 @@ class KernelCaches:
     def __init__(
         self, lock: threading.Lock, notify: Notify, follower: PageFollower, prefetcher: Prefetcher | None
     ) -> None:
-        """Each open needs `lock` to become a user of its file. Only a mount with `nocto` has a `prefetcher`."""
+        """`lock` is the one that each open takes in `OpenContents.acquire`. Only `nocto` has a `prefetcher`."""
         self._lock = lock
         self._notify = notify
         self._follower = follower
@@ -66,10 +67,10 @@ class KernelCaches:
 
     def confirm_pages(self, file: OpenFile) -> None:
         """Record that the kernel uses a handle, which proves that it has dropped the pages from before that open."""
-        revision = file.revision
+        revision = file.unconfirmed_revision
         if revision == NO_REVISION:  # the open has kept the pages, or this is not the first use
             return
-        file.revision = NO_REVISION
+        file.unconfirmed_revision = NO_REVISION
         if revision == revision_of(file.content.status):  # otherwise the file has changed again since the open
             file.node.cached_revision = revision
 

@@ -73,26 +73,26 @@ class Names:
     def _lookup(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         (name,) = body
         if name in file_handles.DOT_NAMES:
-            return (self._lookup_handle(header.node, name),)
+            return (self._lookup_file_handle(header.node, name),)
         parent = self._nodes[header.node]
         self._barriers.record_lookup(header)
         while True:
             known = parent.children.get(name)
             # After an open was refused with ESTALE for an outdated size or name, the kernel's retry bypasses the cache.
             is_refreshing = known is not None and known.kernel_size.is_refreshing(time.monotonic())
-            is_fresh = is_refreshing or self.retries.is_retry(header)
-            status, asked_s = self.find(parent, name, is_fresh=is_fresh, resolver=header)
+            skips_cache = is_refreshing or self.retries.is_retry(header)
+            status, asked_s = self.find(parent, name, skips_cache=skips_cache, lookup=header)
             if parent.children.get(name) is known:
                 break  # otherwise this mount has changed the entry meanwhile, and the status may predate that
         if status is not None:
             return (self._statuses.entry_reply(parent, name, status, asked_s),)
-        self.retries.end(header)  # if this is the retry of an open, no OPEN follows that would end it
+        self.retries.end_retry(header)  # if this is the retry of an open, no OPEN follows that would end it
         self._nodes.drop_entry(parent, name, asked_s)
         is_cached = self.caches_absence and self._nodes.add_absent(parent, name, asked_s)
         valid_s = TRACKED_VALID_S if is_cached else 0.0
         return (k.entry(NO_NODE, None, valid_s),)
 
-    def _lookup_handle(self, node_id: int, name: str) -> bytes:
+    def _lookup_file_handle(self, node_id: int, name: str) -> bytes:
         """Look up "." or "..", which the kernel does only to resolve a file handle."""
         asked_s = time.monotonic()
         status = file_handles.resolve(self._client, self._nodes, node_id, name)
@@ -104,16 +104,16 @@ class Names:
         return self._statuses.referenced_reply(parent=node, node=node, status=status, asked_s=asked_s)
 
     def find(
-        self, parent: Node, name: str, *, is_fresh: bool = False, resolver: k.Header | None = None
+        self, parent: Node, name: str, *, skips_cache: bool = False, lookup: k.Header | None = None
     ) -> tuple[FileStatus | None, float]:
-        """Return the status of an entry, or None, and when it was requested. `is_fresh` bypasses the cache.
+        """Return the status of an entry, or None, and when it was requested.
 
-        `resolver` is the request of a path resolution, which may have reached `parent` through stale dentries.
+        Only LOOKUP passes its header as `lookup`, because it may have reached `parent` through stale dentries.
         """
         check_length(name)
         self._grants.require_listed(parent, name)
         # Listings omit `.snapshot`, and the change feed omits the trash.
-        needs_request = is_fresh or name == paths.SNAPSHOTS or parent.is_in_trash
+        needs_request = skips_cache or name == paths.SNAPSHOTS or parent.is_in_trash
         listing = None if needs_request else self._listing(parent, name)
         if listing is not None and listing.covers(name):
             if name not in listing.entries and self.caches_absence:
@@ -136,14 +136,14 @@ class Names:
             # ESTALE. In the first it does too if the root was deleted, or if `check_path` finds `parent` replaced.
             parent_path = _directory_in(error)
             if parent.id == k.ROOT and parent_path is None and not self._statuses.has_root():
-                raise self._statuses.root_deleted() from None
-            if resolver is not None and not self.caches_absence:
+                raise self._statuses.deleted_root_error() from None
+            if lookup is not None and not self.caches_absence:
                 parent.lookup_s = 0.0  # a listing cannot answer for an absent name, so `_listing` must not count this
-                self.retries.check_path(resolver, parent, asked_s, parent_path, name=name)
+                self.retries.check_path(lookup, parent, asked_s, parent_path, name=name)
             if isinstance(error, errors.Conflict):
                 raise
             return None, asked_s
-        self._statuses.require_same(parent)  # in the trash, the request may have reached another directory of that name
+        self._statuses.require_same_in_trash(parent)
         return status, asked_s
 
     def _listing(self, directory: Node, name: str) -> Listing | None:
@@ -190,12 +190,12 @@ class Names:
         ESTALE the kernel resolves the path again and retries once. The retry always passes. Either its fresh lookups
         have found the file under that name, or the path is like /proc/self/fd/3, which bypasses the file's names.
         """
-        if self.retries.end(caller):  # this request is the retry
+        if self.retries.end_retry(caller):  # this request is the retry
             node.validated = status.path
-        elif not self.is_still_named(node, status):
+        elif not self._is_still_named(node, status):
             raise self.retries.refuse(caller, node)
 
-    def is_still_named(self, node: Node, status: FileStatus) -> bool:
+    def _is_still_named(self, node: Node, status: FileStatus) -> bool:
         """Return whether the cached names of a file are still valid.
 
         `node.validated` saves the work next time. For a file with one name, it is a path that a retry has accepted. For
@@ -215,7 +215,7 @@ class Names:
             return True
         is_valid = True
         for parent, name in node.names()[-VERIFIED_NAMES_MAX:]:
-            found, _ = self.find(parent, name, is_fresh=True)
+            found, _ = self.find(parent, name, skips_cache=True)
             if found is None or found.inode != node.inode:
                 self._nodes.drop_name(parent, name, node)
                 self._expire(parent, name)

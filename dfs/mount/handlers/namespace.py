@@ -86,12 +86,12 @@ class NamespaceRequests:
         mode, group, xattrs = inheritance.apply(mode, header.gid, umask)
         kept_gid = None  # with an access key, the directory's stored group if the caller's group is mapped to it
         if parent.inherited_gid is None:
-            kept_gid = self._grants.owners.kept_group(header.gid, lambda: self._statuses.current(parent).gid)
+            kept_gid = self._grants.owners.kept_group(header.gid, lambda: self._statuses.effective(parent).gid)
         return NewAttributes(mode=mode, gid=kept_gid, creator=(header.uid, group), xattrs=xattrs)
 
     def _make_directory(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         name, mode, umask = body
-        parent = self._statuses.with_attributes(header)
+        parent = self._statuses.node_with_acls(header)
         self.check_new_name(header, parent, name)
         new = self.new_attributes(header, parent, stat.S_IFDIR | (mode & PERMISSIONS), umask)
         asked_s = time.monotonic()
@@ -101,7 +101,7 @@ class NamespaceRequests:
 
     def _make_symlink(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         name, target = body
-        parent = self._statuses.with_attributes(header)
+        parent = self._statuses.node_with_acls(header)
         self.check_new_name(header, parent, name)
         new = self.new_attributes(header, parent, mode=stat.S_IFLNK | 0o777, umask=0)
         asked_s = time.monotonic()
@@ -116,15 +116,14 @@ class NamespaceRequests:
         self.check_new_name(header, parent, name)
         if node.is_in_snapshot:
             raise os_error(errno.EROFS if parent.is_in_snapshot else errno.EXDEV)
-        self._commit(node)  # for example, an O_TMPFILE must not get its first name before its data
+        self._commit_dirty_data(node)  # for example, an O_TMPFILE must not get its first name before its data
         asked_s = time.monotonic()
         status = self._client.add_link(node.path, parent.entry_path(name))
         self._nodes.entry_added(parent, name, status)
         self._record_change(node, status, asked_s)
         return (self._statuses.entry_reply(parent, name, status, asked_s),)
 
-    def _commit(self, node: Node | None) -> None:
-        """Commit the dirty data of a node, if it has any."""
+    def _commit_dirty_data(self, node: Node | None) -> None:
         content = None if node is None else self._contents.get(node)
         if content is not None and content.has_dirty_data:
             content.commit()
@@ -182,11 +181,12 @@ class NamespaceRequests:
         target = new_parent.entry_path(new_name)
         node = parent.children.get(name)
         quota_error = self._commit_for_rename(node, target)  # if set, the data is still uncommitted
-        # S3 metadata that was set on a temporary file may apply under the new name. `acls` has all system.* attributes.
+        # `INACTIVE` holds S3 metadata that does not apply to the file, such as a temporary one, but may apply under the
+        # new name. Despite its name, `acls` has all system.* attributes.
         if node is not None and INACTIVE in node.acls:
             self._metadata.before_rename(node, self._contents.get(node), target)
 
-        # Uncommitted data replaces no file: a crash of this machine must not lose both the old and the new content.
+        # A file with uncommitted data must not replace another, or a crash of this machine would lose both contents.
         overwrite = not flags & RENAME_NOREPLACE and quota_error is None
         asked_s = time.monotonic()
         try:
@@ -210,7 +210,7 @@ class NamespaceRequests:
             parent.listing = None  # it lacks the whiteout
         if quota_error is not None:
             with suppress(errors.DfsError):  # the rename has succeeded, and a failed commit is retried
-                self._commit(node)
+                self._commit_dirty_data(node)
         return ()
 
     def _commit_for_rename(self, node: Node | None, target: str) -> errors.QuotaExceeded | None:
@@ -220,7 +220,7 @@ class NamespaceRequests:
         has room, return that error instead of raising it: the commit must follow the rename.
         """
         try:
-            self._commit(node)
+            self._commit_dirty_data(node)
         except errors.QuotaExceeded as error:
             content = None if node is None else self._contents.get(node)
             if content is None:
@@ -230,15 +230,15 @@ class NamespaceRequests:
         return None
 
     def _rename_with_whiteout(self, header: k.Header, source: str, target: str, *, overwrite: bool) -> FileStatus:
-        parent = self._statuses.with_attributes(header)
+        parent = self._statuses.node_with_acls(header)
         whiteout = self.new_attributes(header, parent, mode=stat.S_IFCHR, umask=0)
         owner = whiteout.creator or (0, 0)
         return self._client.rename_with_whiteout(source, target, owner, overwrite=overwrite)
 
     def _exchange(self, parent: Node, name: str, other_parent: Node, other_name: str) -> None:
         """Swap two entries atomically."""
-        self._commit(parent.children.get(name))
-        self._commit(other_parent.children.get(other_name))
+        self._commit_dirty_data(parent.children.get(name))
+        self._commit_dirty_data(other_parent.children.get(other_name))
         status = self._client.swap(parent.entry_path(name), other_parent.entry_path(other_name))
         self._nodes.entries_exchanged((parent, name), (other_parent, other_name), status)
         # The reply does not confirm that both dentries were valid.

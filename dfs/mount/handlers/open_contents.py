@@ -81,21 +81,20 @@ class OpenContents:
     # --- adding a user --------------------------------------------------------------------------------------
 
     def acquire(
-        self, node: Node, status: FileStatus | None = None, asked_s: float = NEVER, *, is_read: bool = False
+        self, node: Node, status: FileStatus | None = None, asked_s: float = NEVER, *, will_read: bool = False
     ) -> Acquired:
         """Add a user to the content of a file; `release` removes it.
 
         Return the content, the current status, and its revision, or `NO_REVISION` if the file has uncommitted changes.
-        A `status` that was valid at `asked_s` may save a request. `is_read`: the user will read, so the request also
-        locates the data.
+        A `status` that was valid at `asked_s` may save a request. With `will_read`, the request also locates the data.
         """
-        wants_reader = is_read
+        wants_reader = will_read
         while True:
             content = self._contents.get(node)
             if content is None:
                 result = self._add_first_user(node, status, asked_s, wants_reader=wants_reader)
             else:
-                result = self._add_further_user(content, is_read=is_read)
+                result = self._add_further_user(content, will_read=will_read)
             if not isinstance(result, _Restart):
                 return result
             status = None  # the next attempt asks the masters
@@ -134,14 +133,14 @@ class OpenContents:
         self._nodes.cache(node, status_of(reader), asked_s)
         return reader
 
-    def _add_further_user(self, content: Content, *, is_read: bool) -> Acquired | _Restart:
+    def _add_further_user(self, content: Content, *, will_read: bool) -> Acquired | _Restart:
         """Add a user to the content of an open file, and bring the content up to date."""
         with self._lock:
             if self._contents.get(content.node) is not content:
                 return _Restart.TABLE_CHANGED
             content.user_count += 1
         try:
-            status, revision = self._revalidate(content, is_read=is_read)
+            status, revision = self._revalidate(content, will_read=will_read)
             if not content.is_stale:
                 return content, status, revision
         except BaseException as error:
@@ -155,12 +154,12 @@ class OpenContents:
         content.await_commit()
         return _Restart.TABLE_CHANGED
 
-    def _revalidate(self, content: Content, *, is_read: bool) -> tuple[FileStatus, Revision]:
+    def _revalidate(self, content: Content, *, will_read: bool) -> tuple[FileStatus, Revision]:
         """Fetch the status of an open file for a new user. Return it, and the revision as `acquire` does."""
         asked_s = time.monotonic()
-        status = content.refresh() if is_read else self._statuses.fetch(content.node)
+        status = content.refresh() if will_read else self._statuses.fetch(content.node)
         is_behind = revision_of(status) > revision_of(content.status)
-        if (is_read or content.is_late) and is_behind and content.is_dirty:
+        if (will_read or content.is_late) and is_behind and content.is_dirty:
             # Another client has committed, but the dirty data may keep the content at the older revision, which the new
             # user must not see. `is_late`: that data is left from a closed file whose commit has failed.
             self._caches.stop_caching_attributes(content.node)
@@ -195,8 +194,8 @@ class OpenContents:
             if content.is_dirty:
                 if may_commit:
                     return _Removal.NEEDS_COMMIT
-                # This tells the content that it is closed. All changes are kept, except a lone truncation whose
-                # failure the program has been told of.
+                # This call also records that the file is closed. It keeps the changes, unless they are only a
+                # truncation whose failure was reported to the program.
                 if content.keep_for_retry():
                     self._background_commits.retry_later(content)
                     return _Removal.STILL_USED

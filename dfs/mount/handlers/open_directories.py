@@ -150,10 +150,10 @@ class OpenDirectories:
         with directory.lock:
             entries = () if offset == END else self._entries(handle, directory, offset, size, is_plus=is_plus)
             if not entries:
-                self._end(directory)
+                self._invalidate_unless_reusable(directory)
             return entries
 
-    def _end(self, directory: _OpenDirectory) -> None:
+    def _invalidate_unless_reusable(self, directory: _OpenDirectory) -> None:
         """Make the kernel drop the entries that it has cached, unless they are safe to reuse.
 
         This precedes the empty reply that ends a listing, after which the kernel takes its cache to be complete. All
@@ -220,13 +220,13 @@ class OpenDirectories:
 
     def _name_at(self, handle: int, directory: _OpenDirectory, offset: int) -> str:
         """Return the name that has an offset. Raise EIO if it is unknown: to guess would omit or repeat entries."""
-        name = self._positions.name_at(handle, offset) or self._search(directory.node, offset)
+        name = self._positions.name_at(handle, offset) or self._search_name(directory.node, offset)
         if name is None:
             log.debug("mount_directory_offset_unknown", directory=directory.node.name, offset=offset)
             raise os_error(errno.EIO)
         return name
 
-    def _search(self, node: Node, offset: int) -> str | None:
+    def _search_name(self, node: Node, offset: int) -> str | None:
         """Search a directory for the name that has an offset, such as one from an earlier mount."""
         after = ""
         while True:
@@ -246,9 +246,9 @@ class OpenDirectories:
             reply = self._client.list_page(node.path, after)
         except errors.NotFound:  # readdir(3) takes ENOENT for the end of a directory
             if node.id == k.ROOT:
-                raise self._statuses.root_deleted() from None
+                raise self._statuses.deleted_root_error() from None
             raise
-        self._statuses.require_same(node)  # in the trash, the request may have reached another directory of that name
+        self._statuses.require_same_in_trash(node)
         self._nodes.watch_listed(reply.entries, asked_s)  # makes the feed report them, as `is_listed_current` requires
         if not after and not reply.has_more:
             self._nodes.cache_listing(node, Listing(reply.entries, asked_s), changes)

@@ -25,8 +25,8 @@ class OpenFile:
         "node",
         "opener_pid",
         "refusal",
-        "revision",
         "slot",
+        "unconfirmed_revision",
     )
 
     def __init__(self, content: Content, flags: int, slot: int, draft: Draft, revision: Revision = NO_REVISION) -> None:
@@ -37,9 +37,9 @@ class OpenFile:
         self.opener_pid = 0  # 0 if an earlier daemon opened the file
         # If a full quota has cancelled the rewrite of the file, the message with which this handle's requests fail.
         self.refusal = ""
-        # If the reply to OPEN makes the kernel drop its pages, this is the revision that the page cache has afterwards.
-        # The first request with this handle proves that the kernel has done so, and resets it to `NO_REVISION`.
-        self.revision = revision
+        # If the reply to OPEN makes the kernel drop its pages, the revision that the page cache has afterwards. The
+        # first use of this handle resets it to `NO_REVISION` (dfs.mount.handlers.kernel_caches).
+        self.unconfirmed_revision = revision
         self.is_writable = flags & os.O_ACCMODE != os.O_RDONLY
         self.is_appending = bool(flags & os.O_APPEND)
         self.is_direct = bool(flags & os.O_DIRECT)  # it bypasses the page cache

@@ -101,15 +101,8 @@ class OpenFiles:
         self._appenders = Appenders(client, chunk_size)
         self.abandoned = AbandonedFiles(handover, nodes)
         self.committer = Committer(client)
-        self.copies = Copies(
-            client=client,
-            committer=self.committer,
-            nodes=nodes,
-            handover=handover,
-            memory=memory,
-            chunk_size=chunk_size,
-        )
-        self.refusals = Refusals(client, memory, self._retry)
+        self.copies = Copies(client, self.committer, nodes, handover, memory, chunk_size)
+        self.refusals = Refusals(client, memory, self._retry_refused)
         self._services = Services(
             client=client,
             committer=self.committer,
@@ -175,7 +168,7 @@ class OpenFiles:
             raise os_error(errno.EBADF)
         if file.refusal:
             raise errors.QuotaExceeded(file.refusal)
-        if file.revision != NO_REVISION:  # the first use after an open that has dropped the pages
+        if file.unconfirmed_revision != NO_REVISION:  # the first use after an open that has dropped the pages
             self.caches.confirm_pages(file)
         return file
 
@@ -195,7 +188,7 @@ class OpenFiles:
             is_append = offset is None or offset >= content.size
             self._grants.require(content.node, KeyRights.APPEND if is_append else KeyRights.WRITE)
 
-    def layout(self, node: Node) -> Layout | None:
+    def fetch_layout(self, node: Node) -> Layout | None:
         """Return the extents of a file that is about to be emptied, or None if one request cannot provide them."""
         asked_s = time.monotonic()
         layout = self._client.layout(node.path)
@@ -220,7 +213,7 @@ class OpenFiles:
         self._client.flush()
         self.copies.retry()
 
-    def _retry(self, node: Node) -> None:
+    def _retry_refused(self, node: Node) -> None:
         """Retry the commit of a file that the cluster has refused for lack of room."""
         content = self._contents.get(node)
         if content is not None and not self.background_commits.drop_if_deleted(content):
@@ -249,7 +242,7 @@ class OpenFiles:
         self._pages.close()
         self._background.shutdown()
 
-        # Keep less: drop the data of deleted files, and retry the unsent copies (dfs.mount.commit.copies).
+        # Reduce what stays unsent: drop the data of deleted files, and retry the copies (dfs.mount.commit.copies).
         for content in tuple(self.background_commits.retrying):
             if content.is_dirty and time.monotonic() < until_s:
                 self.background_commits.drop_if_deleted(content)

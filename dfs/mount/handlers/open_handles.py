@@ -54,7 +54,7 @@ class OpenHandles:
     # --- adding and removing --------------------------------------------------------------------------------
 
     def add(self, opener: k.Header, content: Content, flags: int, draft: Draft, revision: Revision) -> int:
-        """Add a handle for a content that the caller has acquired, and return it. See `OpenFile.revision`."""
+        """Add and return a handle for an acquired content. `revision` becomes its `unconfirmed_revision`."""
         handle = self._handover.new_handle()
         note = HandleNote(content.node.id, flags, content.status, writers=content.writers.ids)
         slot = self._handover.save_handle(handle, opener.unique, note)
@@ -70,7 +70,8 @@ class OpenHandles:
             content.is_appended = True
         if note.flags & os.O_ACCMODE != os.O_RDONLY:
             content.is_writable = True
-            # The first status with S3 metadata counts. A commit since the record may have removed it from the second.
+            # `opened` keeps the first S3 metadata that it gets. The recorded status comes first, because a later commit
+            # may have removed the metadata from the content's status.
             for status in (note.status, content.status):
                 self._metadata.opened(content, status)
         file = OpenFile(content, note.flags, record.slot, Draft())
@@ -150,7 +151,7 @@ class OpenHandles:
         for handle, file in tuple(self._files.items()):
             if file.content is content:
                 self._record_unusable(handle, file)
-                file.revision = NO_REVISION  # its first use must not confirm the pages of a lost revision
+                file.unconfirmed_revision = NO_REVISION  # a lost revision must not be confirmed
 
     def _record_unusable(self, handle: int, file: OpenFile) -> None:
         flags = os.O_RDWR if file.is_writable else os.O_RDONLY  # the other flags do not matter if requests fail
@@ -162,7 +163,7 @@ class OpenHandles:
 
 
 def _writer_flags(file: OpenFile) -> int:
-    """Return flags of open(2) from which a writable handle can be restored. It does not keep the original ones."""
+    """Return flags of open(2) from which a writable handle can be restored. `OpenFile` lacks the original ones."""
     flags = os.O_RDWR
     if file.is_appending:
         flags |= os.O_APPEND

@@ -5,9 +5,9 @@ status, and compares that with what the kernel has cached. If the kernel's name 
 open is refused, and the kernel retries it (dfs.mount.handlers.stale_retries). The reply says whether the kernel may
 keep its cached pages, and whether the new handle bypasses them.
 
-A *revision* identifies the committed bytes of a file. `OpenContents.acquire` returns `NO_REVISION` for a file that has
-uncommitted changes on this mount. A revision includes the size. A *version*, in contrast, is an earlier content that
-the masters keep for users. dfs.mount.handlers defines the other terms.
+A *revision* identifies the committed bytes of a file, and includes its size. `OpenContents.acquire` returns
+`NO_REVISION` for a file that has uncommitted changes on this mount. A *version*, in contrast, is an earlier content
+that the masters keep for users. dfs.mount.handlers defines the other terms.
 """
 
 import errno
@@ -86,8 +86,8 @@ class OpenRequests:
 
     def _create(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         name, flags, mode, umask = body
-        parent = self._statuses.with_attributes(header)
-        self._retries.end(header)  # if this is the retry of a refused open, that ends here
+        parent = self._statuses.node_with_acls(header)
+        self._retries.end_retry(header)  # if this is the retry of a refused open, that ends here
         try:
             entry, node, status = self._create_entry(header, parent, name, mode, umask)
         except errors.AlreadyExists:
@@ -99,7 +99,7 @@ class OpenRequests:
 
     def _create_temporary(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         flags, mode, umask = body
-        parent = self._statuses.with_attributes(header)
+        parent = self._statuses.node_with_acls(header)
         new = self._namespace.new_attributes(header, parent, mode, umask)
         asked_s = time.monotonic()
         status = self._client.create_unnamed(parent.path, new)
@@ -108,7 +108,7 @@ class OpenRequests:
 
     def _make_node(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         name, mode, rdev, umask = body
-        parent = self._statuses.with_attributes(header)
+        parent = self._statuses.node_with_acls(header)
         device = ""
         if stat.S_IFMT(mode) in DEVICES and rdev:
             device = f"{os.major(rdev)}:{os.minor(rdev)}"
@@ -137,7 +137,7 @@ class OpenRequests:
     def _open_created(self, header: k.Header, node: Node, flags: int, status: FileStatus) -> bytes:
         node.created_s = time.monotonic()
         node.cached_revision = revision_of(status)
-        return self._new_handle(header, node, flags, created=status, checks_name=False)
+        return self._new_handle(header, node, flags, created=status, must_verify=False)
 
     def _open_existing(self, header: k.Header, parent: Node, name: str, flags: int) -> tuple[bytes, ...]:
         """Open the file that CREATE has found to exist already.
@@ -145,7 +145,7 @@ class OpenRequests:
         The kernel has not checked the permissions of that file, so only its owner or root gets it here. In all other
         cases the request is refused, and the kernel retries with a lookup and an ordinary OPEN.
         """
-        status, asked_s = self._names.find(parent, name, is_fresh=True)
+        status, asked_s = self._names.find(parent, name, skips_cache=True)
         if status is None or not stat.S_ISREG(status.mode):
             raise self._retries.refuse(header, parent)
         owner_uid, _ = self._grants.owners.shown(status)
@@ -156,7 +156,7 @@ class OpenRequests:
         entry = self._statuses.entry_reply(parent, name, status, asked_s)
         node = self._nodes[k.node_of(entry)]
         try:
-            return entry, self._new_handle(header, node, flags, checks_name=False)
+            return entry, self._new_handle(header, node, flags, must_verify=False)
         except BaseException:
             self._nodes.forget(node.id, 1)  # the kernel does not get the entry
             raise
@@ -179,16 +179,16 @@ class OpenRequests:
         *,
         created: FileStatus | None = None,
         open_flags: int = 0,
-        checks_name: bool = True,
+        must_verify: bool = True,
     ) -> bytes:
         """Open a file with the `flags` of open(2), and return the reply.
 
         There are three callers:
 
-        - OPEN passes FUSE's own `open_flags`. The kernel may have found the file in its cache, so `checks_name` is
+        - OPEN passes FUSE's own `open_flags`. The kernel may have found the file in its cache, so `must_verify` is
           set: the name and size that it has cached must be verified.
         - CREATE and TMPFILE pass the status of their new file as `created`. There is nothing to verify or truncate.
-        - A CREATE that has found an existing file has just looked it up, so it does not set `checks_name` either.
+        - A CREATE that has found an existing file has just looked it up, so it does not set `must_verify` either.
         """
         is_read_only = flags & os.O_ACCMODE == os.O_RDONLY
         is_write_only = flags & os.O_ACCMODE == os.O_WRONLY
@@ -203,25 +203,25 @@ class OpenRequests:
 
         # Step 1: acquire the content. A status that is already known saves a request.
         asked_s = time.monotonic()
-        known = created
+        known_status = created
         layout = None
         # With the file's extents (`layout`), a truncation can wait for the commit of the data that follows it. With
         # O_RDONLY none follows, so it is committed immediately.
         if is_truncating and not is_read_only:
-            layout = self._files.layout(node)
-            known = None if layout is None else layout.status
-        elif checks_name and is_read_only and not is_truncating:
-            known = self._cached_status(header, node)
-            checks_name = known is None  # with `nocto`, a cached status is trusted without any check
+            layout = self._files.fetch_layout(node)
+            known_status = None if layout is None else layout.status
+        elif must_verify and is_read_only and not is_truncating:
+            known_status = self._cached_status(header, node)
+            must_verify = known_status is None  # with `nocto`, a cached status is trusted without any check
         reads_old_data = not is_write_only and layout is None  # with a layout, that data is about to be removed
-        content, status, revision = self._files.contents.acquire(node, known, asked_s, is_read=reads_old_data)
+        content, status, revision = self._files.contents.acquire(node, known_status, asked_s, will_read=reads_old_data)
 
         # Each change through this handle carries a secret from its draft, by which the masters keep them all as one
         # version. `is_creator`: the handle writes the file from the start, so an fsync alone does not end the version.
         draft = Draft(is_creator=is_truncating or not status.size)
         try:
             # Step 2: verify the size and the name that the kernel has cached.
-            if checks_name:
+            if must_verify:
                 if not (is_write_only or is_truncating):  # the cached size only limits reads of the existing data
                     self._require_size(header, node, revision, asked_s)
                 self._names.require_named(header, node, status)
@@ -301,8 +301,9 @@ class OpenRequests:
             content.add_writer(session_of(header.pid))
         if flags & os.O_APPEND:
             content.is_appended = True
+        # If the kernel's attributes are of an unknown or a different revision, it must fetch the size before it reads.
         if node.kernel_revision == NO_REVISION or revision not in (NO_REVISION, node.kernel_revision):
-            self._files.caches.stop_caching_attributes(node)  # the kernel must fetch the size before it reads
+            self._files.caches.stop_caching_attributes(node)
         content.may_have_capability = not is_created  # a new file has no file capabilities for a write to remove
         content.is_created = is_created and is_writable
 

@@ -10,7 +10,7 @@ that a restarted daemon recognizes a retry. It gets the unanswered requests agai
 There are two kinds of refusal, which differ in how the retry is recognized.
 
 **A stale file** (`refuse`). An open or a truncation has reached a file that was renamed, replaced or deleted, or whose
-cached size is too small. All further requests of the thread belong to the retry, until a handler calls `end`.
+cached size is too small. All further requests of the thread belong to the retry, until a handler calls `end_retry`.
 
 **A stale path** (`check_path`). The request has passed through a directory or symbolic link that was replaced. Suppose
 that `/m` is mounted, and another client renames `/m/d` to `/m/old` and creates a new `/m/d`, the *replacement*. A
@@ -57,7 +57,7 @@ from dfs.net.parts import FileStatus
 
 RETRY_WITHIN_S: Final = 10.0  # how long the kernel may take to retry for a stale file
 INVALIDATED_WITHIN_S: Final = 2.0  # how long after its invalidation was queued a dentry may still lead to a request
-THREADS_MAX: Final = 1000  # whose last use of a stale path is remembered
+THREADS_MAX: Final = 1000  # threads whose last use of a stale path is remembered
 _NOT_ENDED: Final = k.RESENT  # how a REFUSAL record stores an `ended_by` of None; no request has this ID
 
 
@@ -131,7 +131,7 @@ class StaleRetries:
         refusal = None if thread is None else thread.file_refusal
         return refusal is not None and refusal.is_retried_by(caller)
 
-    def end(self, caller: k.Header) -> bool:
+    def end_retry(self, caller: k.Header) -> bool:
         """Return whether a request belongs to the retry after `refuse`. If so, the retry ends with it."""
         thread = self._table.threads.get(caller.pid)
         if thread is None or thread.file_refusal is None:  # the usual case, which needs no lock
@@ -153,8 +153,8 @@ class StaleRetries:
         """Raise `Conflict` if a request may have reached a node through a directory or link that was replaced.
 
         The request began at `asked_s`. It is a LOOKUP that has not found `name` in the node, a READLINK whose result
-        is `link`, or an OPENDIR. `path` is the node's current path, or "" if it is deleted, if the caller has learned
-        that since `asked_s`.
+        is `link`, or an OPENDIR. `path` is the node's current path as learned since `asked_s`, or "" if the node is
+        deleted. If it is None, the masters are asked.
         """
         if node.parent is None:  # the root, or a node that was reached by a file handle
             return
@@ -240,7 +240,7 @@ class StaleRetries:
         return not (self.is_retry(caller) or is_kernel_thread(caller))
 
     def _accept_as_retry(self, caller: k.Header, use: _PathUse, node: Node, path: str) -> bool:
-        """Return whether a use may be the retry of the thread's last one. Forget that one: it has a single retry."""
+        """Return whether `use` may be the retry of the thread's last use. Forget that use, which has only one retry."""
         last_use = self._table.take_path_use(caller.pid)
         if last_use is not None and use.is_retry_of(last_use):
             return True

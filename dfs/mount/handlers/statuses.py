@@ -1,7 +1,7 @@
 """Fetches the status of a node, and turns it into the attributes in a reply to the kernel. Also handles STATFS.
 
-A *status* is the metadata of a file as the masters report it. The attributes also include the uncommitted changes of an
-open file, which its `Content` holds. The kernel caches names and attributes for `TRACKED_VALID_S` while they are
+A *status* is the metadata of a file as the masters report it. The *effective* status, which the kernel gets, also has
+the uncommitted changes of an open file. The kernel caches names and attributes for `TRACKED_VALID_S` while they are
 *tracked*: the change feed would report another client's change, and so invalidate them. Otherwise it caches them for at
 most `VALID_S`.
 
@@ -12,8 +12,8 @@ cached (dfs.mount.cache.freshness). Besides `is_tracked`, there are three tests:
 - `is_latest`: in addition, this mount has not changed it. The reply may be put in a cache.
 - `is_current`: a reply that is still in a cache may be used, because the feed would have removed an outdated one.
 
-With each reply, the node also keeps its `acls` and `inherited_gid`, from which new entries inherit. `attributes_s`,
-`with_attributes`, `_has_attributes` and `_note_attributes` concern only those two fields.
+With each reply, the node also keeps its `acls` and `inherited_gid`, from which new entries inherit. The methods named
+after ACLs cover both fields, and `node.attributes_s` is their `asked_s`.
 """
 
 import stat
@@ -90,7 +90,7 @@ class Statuses:
         self._nodes.cache(node, status, asked_s)
         return status
 
-    def current(self, node: Node) -> FileStatus:
+    def effective(self, node: Node) -> FileStatus:
         """Return the status of a node, including uncommitted changes. It may come from the cache."""
         content = self._contents.get(node)
         dirty = None if content is None else content.dirty_status()
@@ -99,7 +99,7 @@ class Statuses:
         status, _ = self._committed(node)
         return status
 
-    def fetch_current(self, node: Node) -> FileStatus:
+    def fetch_effective(self, node: Node) -> FileStatus:
         """Fetch the status of a node, and return it with the uncommitted changes applied."""
         status = self.fetch(node)
         content = self._contents.get(node)
@@ -108,10 +108,10 @@ class Statuses:
         content.update(status)
         return content.dirty_status() or status
 
-    def _committed(self, node: Node, *, is_fresh: bool = False) -> tuple[FileStatus, float]:
-        """Return the committed status of a node and when it was requested. `is_fresh` bypasses the cache."""
+    def _committed(self, node: Node, *, skips_cache: bool = False) -> tuple[FileStatus, float]:
+        """Return the committed status of a node and when it was requested."""
         content = self._contents.get(node)
-        cached = None if is_fresh else self._nodes.cached(node)
+        cached = None if skips_cache else self._nodes.cached(node)
         if cached is not None:
             status, asked_s = cached
             if not isinstance(status, GrowingStatus):  # appends grow such a file without a report in the change feed
@@ -134,12 +134,12 @@ class Statuses:
             return {}
         asked_s = time.monotonic()
         xattrs = dict(self._client.xattrs(node.path))
-        self.require_same(node)
+        self.require_same_in_trash(node)
         if not xattrs and self._freshness.is_latest(asked_s, node):
             node.no_xattrs_s = asked_s
         return xattrs
 
-    def require_same(self, node: Node) -> None:
+    def require_same_in_trash(self, node: Node) -> None:
         """Raise `Conflict` if a node is in the trash, and an entry that was deleted later has taken its name there.
 
         Nodes in the trash are addressed by path, so the caller's last request may have reached that other entry, whose
@@ -148,19 +148,17 @@ class Statuses:
         if node.is_in_trash:
             self.fetch(node)
 
-    def with_attributes(self, header: k.Header) -> Node:
+    def node_with_acls(self, header: k.Header) -> Node:
         """Return the node of a request, after making sure that its `acls` and `inherited_gid` are current."""
         node = self._nodes[header.node]
-        if not self._has_attributes(node):
+        if not self._has_valid_acls(node):
             self.attributes_reply(node)  # the reply is discarded, but `_show` sets both fields
         return node
 
-    def _has_attributes(self, node: Node) -> bool:
-        """Return whether the `acls` and `inherited_gid` of a node may be used."""
+    def _has_valid_acls(self, node: Node) -> bool:
         return self._freshness.is_undisturbed(node.attributes_s, node)
 
-    def _note_attributes(self, node: Node, asked_s: float) -> None:
-        """Record that the `acls` and `inherited_gid` of a node were requested at `asked_s`."""
+    def _record_acls_time(self, node: Node, asked_s: float) -> None:
         if self._freshness.is_latest(asked_s, node):
             node.attributes_s = max(node.attributes_s, asked_s)
 
@@ -173,8 +171,8 @@ class Statuses:
         except GONE:
             return False
 
-    def root_deleted(self) -> errors.Conflict:
-        """Return the error for a lookup or listing in a deleted root, where ENOENT would show an empty directory.
+    def deleted_root_error(self) -> errors.Conflict:
+        """Invalidate the deleted root, and return the error for a lookup or listing. ENOENT would show it as empty.
 
         The request does not continue in a replacement, whose permissions the kernel has not checked. The kernel asks
         for them before the next one, and `fetch` then finds the replacement.
@@ -202,21 +200,21 @@ class Statuses:
         content = self._contents.get(node)
         dirty = None if content is None else content.dirty_status()
         # The dirty status needs no request, but its ACLs may predate a change that the feed has reported.
-        if dirty is not None and self._has_attributes(node):
+        if dirty is not None and self._has_valid_acls(node):
             attributes = self._show(node, dirty, DIRTY_REVISION)
             return k.attributes(attributes, self._valid_s(node, dirty, NEVER))
         # After an open was refused because the kernel's size was too small, the kernel's retry must get the latest one.
         is_refreshing = node.kernel_size.is_refreshing(time.monotonic())
-        status, asked_s = self._committed(node, is_fresh=is_refreshing)
+        status, asked_s = self._committed(node, skips_cache=is_refreshing)
         valid_s = 0.0 if _is_deleted_root(node, status) else self._valid_s(node, status, asked_s)
         reply = k.attributes(self._attributes(node, status), valid_s)
-        self._note_attributes(node, asked_s)
+        self._record_acls_time(node, asked_s)
         return reply
 
     def entry_reply(self, parent: Node, name: str, status: FileStatus, asked_s: float) -> bytes:
         """Return the reply for an entry of a directory, and count the reference that it gives the kernel."""
         node = self._nodes.refer(parent, name, status, asked_s=asked_s)
-        # An open verifies the cached names of a hard-linked file (`Names.is_still_named`). If this is the only one,
+        # An open verifies the cached names of a hard-linked file (`Names._is_still_named`). If this is the only one,
         # this lookup has verified it.
         if status.link_count > 1 and not node.aliases:
             node.validated = (status.link_count, status.ctime_us)
@@ -231,7 +229,7 @@ class Statuses:
             self._nodes.forget(node.id, 1)
             raise
         if not node.is_open:  # otherwise the ACLs may have come from the content, which is older than `asked_s`
-            self._note_attributes(node, asked_s)
+            self._record_acls_time(node, asked_s)
         return reply
 
     def created_reply(self, parent: Node, name: str, status: FileStatus, asked_s: float) -> tuple[bytes, Node]:
