@@ -67,7 +67,7 @@ class Content:
         self._reader = Reader(self._locate, services.memory, file)
         self._commit: Commit | None = None  # until `get_commit`
         self._follower = Follower(node, self.layers, self._reader, services.nodes.freshness, asked_s)
-        self._located_s = time.monotonic()
+        self._located_s = time.monotonic()  # when the masters were last asked for the extents
         self.is_failure_reported = False  # a program got the error of a commit, and nothing was written since
         self.granted_size = 0  # up to which the file may grow without a check of its quotas
         # Only dfs.mount.handlers sets these. `OpenContents` guards `user_count`, and the others need no lock.
@@ -119,11 +119,11 @@ class Content:
         self._hide_mtime()
 
     def resume_writers(self, sessions: tuple[int, ...] | None) -> None:
-        """Add the writers that the previous daemon has recorded, if it did."""
+        """Add the writers that the previous daemon has recorded. None stands for unknown writers."""
         self.writers.update(Sessions(UNKNOWN) if sessions is None else Sessions(*sessions))
 
     def resume_stale(self) -> None:
-        """Become stale, for a handle that was so under the previous daemon."""
+        """Become stale, because a handle was stale under the previous daemon."""
         commit = self.get_commit()
         with self._lock:
             commit.report(machine.Resumed(State(phase=Phase.STALE)))
@@ -132,7 +132,7 @@ class Content:
 
     @property
     def status(self) -> FileStatus:
-        """The committed revision on which the changes are based."""
+        """The status of the base."""
         return self.layers.base
 
     @property
@@ -164,13 +164,13 @@ class Content:
 
     @property
     def is_dirty(self) -> bool:
-        """Whether anything at all is uncommitted. The next three properties are narrower."""
+        """Whether anything is uncommitted, even if it is only a ctime."""
         with self._lock:
             return self.layers.is_dirty
 
     @property
     def has_changes(self) -> bool:
-        """Whether the file differs from the base in more than its ctime, which a redundant chmod leaves uncommitted."""
+        """Whether more than a ctime is uncommitted. A redundant chmod changes only the ctime."""
         with self._lock:
             return self.layers.has_changes
 
@@ -189,11 +189,11 @@ class Content:
     @property
     def is_current(self) -> bool:
         """Whether the committed revision may be used without asking the masters."""
-        return self._nodes.freshness.is_content_current(self._follower.asked_s, self.node)
+        return self._nodes.freshness.is_content_current(self._follower.confirmed_s, self.node)
 
     def expire(self) -> None:
         """Make `is_current` false until the masters have reported the status again."""
-        self._follower.asked_s = NEVER
+        self._follower.confirmed_s = NEVER
 
     def dirty_status(self) -> FileStatus | None:
         """Return the status with the uncommitted changes applied, or None unless `has_changes`."""
@@ -255,11 +255,11 @@ class Content:
         # large jump in the numbers, which a restore makes; and the loss of appends to a log. `check_lost` finds out.
         is_older = revision_of(status) < revision_of(base) and asked_s >= self.node.changed_s
         is_newer = revision_of(status) > revision_of(base)
-        if is_older or is_distant(base, status) or (is_newer and self._are_records_lost()):
+        if is_older or is_distant(base, status) or (is_newer and self._are_appends_lost()):
             self.check_lost()
         return is_newer
 
-    def _are_records_lost(self) -> bool:
+    def _are_appends_lost(self) -> bool:
         return self._commit is not None and self._commit.base.are_records_lost()
 
     def take_in(
@@ -276,7 +276,8 @@ class Content:
     def catch_up(self, status: FileStatus) -> None:
         """Commit the changes that have kept `update` from following `status`, so that the size includes its data.
 
-        Up to `tried_size`, the growth may stem from this file's own failed commit, which the size includes already.
+        A size up to `tried_size` needs no commit: a failed commit of this file may have stored that data, and the local
+        size includes it already.
         """
         if self._commit is None or revision_of(status) <= revision_of(self.layers.base):
             return
@@ -397,7 +398,7 @@ class Content:
             return self.is_current and (end <= self.layers.dirty.size or is_end_current(self._located_s))
 
     def _locate(self, offset: int, size: int, *, retain: bool = False) -> DfsFile:
-        """Implement `reader.Locate`. Keep the file for further reads, unless a later revision is known."""
+        """Ask the masters for the current revision and the extents of a range, and keep them for further reads."""
         asked_s = time.monotonic()
         before = self.status
         self._located_s = asked_s
@@ -430,7 +431,7 @@ class Content:
 
     @property
     def commit_count(self) -> int:
-        """The number of successful commits of all earlier changes."""
+        """How often a commit has stored all changes that preceded it."""
         return 0 if self._commit is None else self._commit.count
 
     @property
@@ -470,7 +471,7 @@ class Content:
                 self.services.on_new_attributes(self.node)
 
     def retry(self) -> None:
-        """Commit, or raise. The caller acts for another program, so the writer has still not seen the error."""
+        """Like `commit`, for a caller that is not the writer. An error does not set `is_failure_reported`."""
         self.get_commit().run()
 
     def commit_quietly(self) -> bool:
@@ -483,7 +484,7 @@ class Content:
             self.commit_quietly()
 
     def end_append(self, thread: int) -> None:
-        """Record that a thread makes another request, so that no commit waits for more of its append."""
+        """Record that a thread's append is complete, so that no commit waits for further parts of it."""
         if self.layers.appended.thread is not None:
             with self._lock:
                 self.layers.appended.end_write(thread)

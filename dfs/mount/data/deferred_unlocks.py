@@ -44,7 +44,7 @@ class DeferredUnlocks:
         self._unlock = unlock
         self._is_lost = is_lost
         self._lock = threading.Lock()  # guards changes of `_unlocks` and `_thread`
-        self._sending = threading.Lock()  # held while unlocks are sent
+        self._send_lock = threading.Lock()  # held while unlocks are sent
         self._unlocks: dict[FileLock, _Deferred] = {}
         self._thread: threading.Thread | None = None
         self._is_closed = Event()
@@ -59,7 +59,6 @@ class DeferredUnlocks:
             self._start_thread()
 
     def close(self) -> None:
-        """Stop sending unlocks."""
         self._is_closed.set()
 
     def has(self, inode: int) -> bool:
@@ -68,7 +67,7 @@ class DeferredUnlocks:
 
     def add(self, lock: FileLock, content: Content) -> None:
         """Keep a lock after a failed commit."""
-        if self._is_lost(lock):  # the unlock discards the data
+        if self._is_lost(lock):  # there is nothing to keep, and the unlock discards the data
             self._unlock(lock)
             return
         log.warning("mount_unlock_deferred", inode=lock.inode)
@@ -83,7 +82,7 @@ class DeferredUnlocks:
         """Send the unlocks of a file that no longer have to wait."""
         if not self.has(inode):
             return
-        with self._sending:
+        with self._send_lock:
             for lock, deferred in tuple(self._unlocks.items()):
                 if lock.inode != inode:
                     continue

@@ -23,14 +23,14 @@ from dfs.net.parts import FileStatus
 
 
 class Follower:
-    """A part of one `Content`. Each `commit` is that of the file, or None if nothing has changed the file."""
+    """Keeps the base of one `Content` current. An argument `commit` is None if nothing has changed the file."""
 
     def __init__(self, node: Node, layers: Layers, reader: Reader, freshness: Freshness, asked_s: float) -> None:
         self._node = node
         self._layers = layers
         self._reader = reader
         self._freshness = freshness
-        self.asked_s = asked_s  # when the last reply that has confirmed the base was requested
+        self.confirmed_s = asked_s  # the time of the last request whose reply has confirmed the base
 
     def take_in(
         self, commit: Commit | None, status: FileStatus, asked_s: float, *, before: FileStatus | None, is_own: bool
@@ -53,25 +53,27 @@ class Follower:
 
         if is_restored or (is_newer and self._may_follow(commit, status)):
             self._follow(commit, status)
-        elif is_newer or layers.ahead is not None:  # the second case restores what `_take_attributes` may have replaced
-            layers.follow_access(status)  # the content stays, but the latest mode and owner apply at once
+        elif is_newer or layers.ahead is not None:
+            # The base keeps its content, but gets the mode and owner of the revision that is ahead. That is repeated
+            # after an older status, because `_take_attributes` may just have overwritten them.
+            layers.follow_access(status)
 
         if revision <= revision_of(layers.base):
-            self.asked_s = max(self.asked_s, asked_s)
+            self.confirmed_s = max(self.confirmed_s, asked_s)
 
     def _take_attributes(self, commit: Commit | None, status: FileStatus, asked_s: float, *, is_own: bool) -> None:
-        """Give the base the attributes of a later status of the same revision."""
+        """Give the base all attributes of a later status of its revision, or else only the link count."""
         layers = self._layers
         base = layers.base
         is_later = status.ctime_us > base.ctime_us
         if is_set_back(status.ctime_us, base.ctime_us):  # the cluster's clock was reset, so go by the request times
-            is_later = is_own or (asked_s >= self.asked_s and self._freshness.is_latest(asked_s, self._node))
+            is_later = is_own or (asked_s >= self.confirmed_s and self._freshness.is_latest(asked_s, self._node))
         if is_later and revision_of(status) == revision_of(base):
             layers.base = status
             if commit is not None:
                 commit.journal.save_state()
         elif status.link_count != base.link_count and (is_later or status.ctime_us == base.ctime_us):
-            # The link count is taken from any status that is no older, even if its revision cannot become the base.
+            # Any status that is no older supplies the count, even if its revision cannot become the base.
             layers.base = structs.replace(base, link_count=status.link_count)
 
     def _may_follow(self, commit: Commit | None, status: FileStatus) -> bool:

@@ -70,7 +70,7 @@ class ObjectMetadata:
         if encoded is None:
             raise PermissionError(errno.EPERM, os.strerror(errno.EPERM))
         value = portable.decode(encoded)
-        # Pending calls mean that a crashed daemon has begun this request. It has checked, and may have made the change.
+        # With pending calls, a crashed daemon has already checked the flags, and may have made the change.
         if flags and not self._calls.pending:
             exists = PORTABLE_XATTR in portable.exported(stored)
             if flags & XATTR_CREATE and exists:
@@ -78,8 +78,8 @@ class ObjectMetadata:
             if flags & XATTR_REPLACE and not (exists or is_removed_by_commit):
                 raise NoAttribute(f"extended attribute {PORTABLE_XATTR!r} does not exist")
 
-        status = self._sealed(node, content)
-        verified = self._verified(node, status, value)
+        status = self._seal_tail(node, content)
+        verified = self._verify(node, status, value)
         if not portable.applies_to(value, verified, node.name, status.mtime_us):
             new = portable.inactive(value, verified, status.mtime_us)
         elif stat.S_ISREG(status.mode) and not status.size:
@@ -88,7 +88,7 @@ class ObjectMetadata:
             new = portable.replacement(value, verified)
         status = self._send(node, content, new, status.version)
         if content is not None:
-            content.described = None
+            content.described = None  # so that `opened` remembers the new value instead
             self.opened(content, status)
         return True
 
@@ -111,19 +111,18 @@ class ObjectMetadata:
             is_finished = self._store_pending(content, status, pending)
         else:
             is_finished = self._restore_after_rewrite(content, status, before)
-        if is_finished:  # it was stored or given up; otherwise the next close tries again
+        if is_finished:
             content.described = None
 
     def _store_pending(self, content: Content, status: FileStatus, value: portable.Portable) -> bool:
-        """Store a value that was set before the data was written. Return whether the file can forget it."""
+        """Store a value that was set before the data was written. Return False if the next close must try again."""
         node = content.node
-        # The program has asked for this value, so a failure is reported, unless another client has caused it.
-        with suppress(*GONE):
+        with suppress(*GONE):  # other errors are reported, because the program has asked for this value
             if content.is_appended:
-                status = self._sealed(node, content)
-            if _has_value(status):  # nothing has removed it so far, but a later write may
+                status = self._seal_tail(node, content)
+            if _has_any_metadata(status):  # nothing has removed it so far, but a later write may
                 return False
-            verified = self._verified(node, status, value)
+            verified = self._verify(node, status, value)
             if portable.applies_to(value, verified, node.name, status.mtime_us):
                 new = portable.addition(value, verified)
             else:
@@ -134,16 +133,16 @@ class ObjectMetadata:
         return True
 
     def _restore_after_rewrite(self, content: Content, status: FileStatus, before: FileStatus) -> bool:
-        """Give a completely rewritten file the metadata of `before` again. Return whether the file can forget it."""
+        """Give a completely rewritten file the metadata of `before`. Return False if the next close must try again."""
         node = content.node
         value = portable.of_status(before)
         with suppress(DfsError):  # no program has asked for this, so a failure is not reported
-            if _has_value(status):  # nothing has removed it so far, but a later write may
+            if _has_any_metadata(status):  # nothing has removed it so far, but a later write may
                 return False
             is_rewritten = status.size == before.size and content.written_size >= status.size
             if not is_rewritten:
                 return True
-            verified = self._verified(node, status, value)
+            verified = self._verify(node, status, value)
             if not portable.applies_to(value, verified, node.name, status.mtime_us):
                 self._send(node, content, portable.inactive(value, verified, status.mtime_us), status.version)
             elif verified.md5:  # the bytes are the same
@@ -156,7 +155,7 @@ class ObjectMetadata:
         value = portable.inactive_value(status)
         if value is None:
             return
-        verified = self._verified(node, status, value)
+        verified = self._verify(node, status, value)
         applies = portable.applies_to(value, verified, paths.basename(target), status.mtime_us)
         if not applies:
             with suppress(NotFound):
@@ -171,7 +170,7 @@ class ObjectMetadata:
         with self._calls.unrecorded():  # a daemon that takes over derives this call from the file's state, or skips it
             self._send(node, content, new, status.version)
 
-    def _sealed(self, node: Node, content: Content | None) -> FileStatus:
+    def _seal_tail(self, node: Node, content: Content | None) -> FileStatus:
         """Return the current status, after sealing the file's open tail, the chunk that takes record appends.
 
         Sealing changes the content, so doing it later would remove the metadata.
@@ -182,7 +181,7 @@ class ObjectMetadata:
         with self._calls.unrecorded():  # a daemon that takes over skips this call if the tail is already sealed
             return self._send(node, content, with_mtime(NewAttributes(), status.mtime_ns))  # an explicit time seals
 
-    def _verified(self, node: Node, status: FileStatus, value: portable.Portable) -> Metadata:
+    def _verify(self, node: Node, status: FileStatus, value: portable.Portable) -> Metadata:
         """Return the part of a value that is valid for the revision in `status`; raise `Conflict` if that is gone."""
         size = status.size if stat.S_ISREG(status.mode) else 0
         if size == 0 or size != value.size:
@@ -201,7 +200,7 @@ class ObjectMetadata:
         return status
 
 
-def _has_value(status: FileStatus) -> bool:
+def _has_any_metadata(status: FileStatus) -> bool:
     """Return whether a file has S3 metadata, active or not."""
     return bool(portable.has_metadata(status) or portable.inactive_value(status))
 

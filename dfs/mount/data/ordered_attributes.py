@@ -38,9 +38,9 @@ def set_attributes(content: Content, new: NewAttributes) -> None:
     with commit.lock:
         if is_access and _queue_ctime_instead(content, new):
             return
-        if is_access and _commit_with(content, new):
-            return
-        _send(content, new)
+        is_stored = is_access and _commit_earlier_changes(content, new)
+        if not is_stored:
+            _send(content, new)
 
 
 def _send(content: Content, new: NewAttributes) -> None:
@@ -86,7 +86,7 @@ def _queue_ctime_instead(content: Content, new: NewAttributes) -> bool:
         return True
 
 
-def _commit_with(content: Content, new: NewAttributes) -> bool:
+def _commit_earlier_changes(content: Content, new: NewAttributes) -> bool:
     """Commit the changes that precede a change of access. Return whether that commit has also set `new`.
 
     If `_may_overtake` allows it, two kinds of changes stay uncommitted: a truncation to size 0 that no data has
@@ -101,12 +101,12 @@ def _commit_with(content: Content, new: NewAttributes) -> bool:
             return False
     try:
         # A commit has the fencing token and the UID of the file's writers, which may not be those of the caller.
-        is_separate = bool(client.delegations.fence()) or layers.author.uid != current_uid.get()
-        return content.get_commit().run(None if is_separate else new)
+        needs_own_call = bool(client.delegations.fence()) or layers.author.uid != current_uid.get()
+        return content.get_commit().run(None if needs_own_call else new)
     except DfsError as error:
         if error.may_have_happened:
             raise
-        content.update(client.lookup(content.node.path))
+        content.update(client.lookup(content.node.path))  # `_may_overtake` compares `new` with the base
         with layers.lock:
             if not _may_overtake(content, new):
                 raise

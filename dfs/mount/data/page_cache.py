@@ -40,9 +40,10 @@ def refresh_pages(content: Content, notify: Callable[[Notification], None] | Non
     """Revalidate a file, drop its pages if they are stale, and return whether they are current now.
 
     `notify` sends an invalidation to the kernel. That waits for running reads, so a thread that serves requests passes
-    None, and stale pages then stay. Uncommitted changes can keep reads at an old revision, in which case `revalidate`
-    returns `NO_REVISION`. With `may_commit`, those changes are then committed. In both cases the pages are dropped, so
-    none is stale, and `cached_revision` stays unknown, so the next check drops them again.
+    None, and stale pages then stay.
+
+    If uncommitted changes keep reads at an old revision, the pages count as stale, and do so again at the next check.
+    `may_commit` allows the commit of those changes.
     """
     node = content.node
     asked_s = time.monotonic()
@@ -82,7 +83,7 @@ def refresh_size(content: Content, sizes: InodeSizes, notify: Callable[[Notifica
         return True
     if notify is None:
         return False
-    old_high = bounds.high
+    old_size_max = bounds.high
     with bounds.replacing():  # the new range has only the sizes that the kernel is given from here on
         size = content.size
         bounds.include(size)
@@ -92,7 +93,7 @@ def refresh_size(content: Content, sizes: InodeSizes, notify: Callable[[Notifica
         # The kernel's size may be too large, or the reply to a SETATTR may still overwrite it. `content.size` is read
         # again, because the file may have shrunk meanwhile.
         was_setattr_pending = bounds.take_pending_setattr()
-        if was_setattr_pending or max(old_high, size) > content.size:
+        if was_setattr_pending or max(old_size_max, size) > content.size:
             path = content.find_mounted_path()
             is_fetched = path is not None and sizes.refetch(paths.to_local(path), node.shown_inode(node.inode))
             if not is_fetched:
@@ -117,13 +118,13 @@ class PageFollower:
         self._freshness = freshness
         self._notify = notify
         self._threads = ThreadPoolExecutor(FOLLOWERS, thread_name_prefix="dfs-mount-pages")
-        self._running: set[Content] = set()  # the files that are queued or being revalidated
+        self._pending: set[Content] = set()  # the files that are queued or being revalidated
 
     def follow(self, contents: Iterable[Content]) -> None:
         """Start revalidating the files whose pages may be stale."""
         for content in contents:
-            if self._is_due(content.node) and content not in self._running:
-                self._running.add(content)
+            if self._is_due(content.node) and content not in self._pending:
+                self._pending.add(content)
                 self._threads.submit(self._refresh, content)
 
     def drop(self, node: Node) -> None:
@@ -147,7 +148,7 @@ class PageFollower:
         except Exception:  # the executor would swallow it
             log.exception("mount_revalidation_crashed", path=content.node.shown_path)
         finally:
-            self._running.discard(content)
+            self._pending.discard(content)
 
     def close(self) -> None:
         self._threads.shutdown(wait=False, cancel_futures=True)

@@ -64,9 +64,9 @@ class _Directory:
     """The access pattern in a directory, and its window."""
 
     last_name: str = ""  # of the last file that was wanted
-    in_order: int = 0  # how many files in a row had ascending names
+    in_order_count: int = 0  # how many files in a row had ascending names
     in_order_min: int = 1  # how many it takes to fetch a window
-    window: int = WINDOW_MIN  # the number of entries in the next window
+    window_size: int = WINDOW_MIN  # the number of entries in the next window
     window_end: str = ""  # the last name that the window covers; a miss before it starts no new one
     files: dict[str, _File] = field(default_factory=dict)  # of the window, by name
 
@@ -96,15 +96,14 @@ class Prefetcher:
         file = self._find(node, may_fetch=may_wait)
         if file is None:
             return None
-        run = file.run
+        run = file.run  # another thread may reset the field
         if may_wait and run is not None:
             self._read_run(node, file.reply, run)
         extents = _extents(file)
         if not may_wait and not all(extent.content for extent in extents):
             return None
         reply = m.LocateReply(file.status, first_offset=0, extents=extents, servers=file.reply.servers, has_more=False)
-        located = located_in(reply)
-        return self._client.core.download.assume(node.path, file.status, located)
+        return self._client.core.download.assume(node.path, file.status, located_in(reply))
 
     def discard(self, node: Node) -> None:
         """Drop what was prefetched for a file that is no longer open."""
@@ -116,7 +115,7 @@ class Prefetcher:
 
     def _find(self, node: Node, *, may_fetch: bool) -> _File | None:
         """Return the prefetched file of a node. With `may_fetch`, record the access, and fetch a window if due."""
-        file = self._valid_file(node)
+        file = self._current_file(node)
         parent = node.parent
         if not may_fetch or parent is None:
             return file
@@ -124,14 +123,14 @@ class Prefetcher:
         previous_name = directory.last_name
         directory.last_name = node.name
         if not previous_name or node.name < previous_name:  # a new sequence starts
-            directory.in_order = 0
+            directory.in_order_count = 0
             directory.window_end = ""
         elif node.name > previous_name:
-            directory.in_order += 1
-            is_read_in_order = directory.in_order >= directory.in_order_min
+            directory.in_order_count += 1
+            is_read_in_order = directory.in_order_count >= directory.in_order_min
             if file is None and is_read_in_order and node.name > directory.window_end:
                 self._fetch_window(parent, directory, previous_name, node.name)
-                file = self._valid_file(node)
+                file = self._current_file(node)
         return file
 
     def _use_directory(self, parent: Node) -> _Directory:
@@ -146,7 +145,7 @@ class Prefetcher:
             self._directories.move_to_end(parent)
             return directory
 
-    def _valid_file(self, node: Node) -> _File | None:
+    def _current_file(self, node: Node) -> _File | None:
         """Return the prefetched file of a node, unless it may have changed since."""
         parent = node.parent
         directory = self._directory_of(node)
@@ -172,9 +171,9 @@ class Prefetcher:
         if not path:
             return
         files: dict[str, _File] = {}
-        is_cut_short = False  # by the limit on the inline data of a reply
+        is_cut_short = False  # the reply has omitted files, because it limits its inline data
         try:
-            request = m.ListDirectory(parent.path, after=previous_name, limit=directory.window)
+            request = m.ListDirectory(parent.path, after=previous_name, limit=directory.window_size)
             entries = self._client.core.ask(request, m.ListDirectoryReply).entries  # each `path` is only a name
             if any(entry.path == name for entry in entries[: SKIPPED_MAX + 1]):
                 self._nodes.watch_listed(entries, asked_s)  # so that the change feed reports them
@@ -184,13 +183,13 @@ class Prefetcher:
         except DfsError as error:
             log.debug("mount_prefetch_failed", path=path, reason=error.message)
         if not files:  # require a longer sequence next time, so that random access wastes few calls
-            directory.window = WINDOW_MIN
-            directory.in_order = 0
+            directory.window_size = WINDOW_MIN
+            directory.in_order_count = 0
             directory.in_order_min *= 2
         elif is_cut_short:
-            directory.window = max(WINDOW_MIN, len(files))
+            directory.window_size = max(WINDOW_MIN, len(files))
         else:
-            directory.window = min(2 * directory.window, WINDOW_MAX)
+            directory.window_size = min(2 * directory.window_size, WINDOW_MAX)
         directory.files = files
 
     def _locate(self, path: str, entries: list[FileStatus], asked_s: float, changes: int) -> dict[str, _File]:
@@ -218,7 +217,7 @@ class Prefetcher:
         return files
 
     def _read_run(self, node: Node, reply: m.LocateManyReply, run: Run) -> None:
-        """Read the files of a run into memory. It is tried once, because a neighbor's data may be damaged."""
+        """Read the files of a run into memory. Try only once, so that one damaged file does not delay the others."""
         directory = self._directory_of(node)
         window = {} if directory is None else directory.files
         candidates = [window.get(item.target.name) for item in run.items]

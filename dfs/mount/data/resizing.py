@@ -7,11 +7,13 @@ the change:
 | --- | --- |
 | An extension, or a truncation that removes only uncommitted bytes | Later, with the data |
 | A truncation that removes stored bytes | At once. If that fails, it is undone. |
-| A truncation to size 0 with a `layout`, as by `O_TRUNC` | Later: it is *delayed* until the data that follows |
-| Any other truncation, if another client's revision is *ahead* of the base | At once, to remove that data too |
+| A truncation to size 0, as by `O_TRUNC`, if the file's extents are known | Later: *delayed* until data follows |
+| Any other truncation, if another client's revision is ahead of the base | At once, to remove that data too |
 
-As an example of the last, a program writes 50 bytes to an empty file, another client stores 100, and the program
-truncates to 20. That removes no byte of the base, but the file must end at 20. dfs.mount.commit defines the terms.
+The *base* is the committed revision on which the uncommitted changes lie. A later revision that these changes keep from
+becoming the base is *ahead*. For example, a program writes 50 bytes to an empty file, another client stores 100, and
+the program truncates to 20. That removes no byte of the base, but the file must end at 20. dfs.mount.commit defines the
+other terms.
 """
 
 from typing import NamedTuple
@@ -29,25 +31,25 @@ from dfs.net.parts import FileStatus
 
 
 class _Request(NamedTuple):
-    """The arguments of `truncate`."""
+    """A change of the size; see `truncate`."""
 
     size: int
     layout: Layout | None
     draft: bytes
     is_resent: bool
-    wants_commit: bool  # even if it removes no byte of the base
+    forces_commit: bool  # even if it removes no byte of the base
 
-    def may_be_committed(self, layers: Layers) -> bool:
+    def needs_commit(self, layers: Layers) -> bool:
         """Return whether the truncation is committed at once, unless it can be delayed."""
-        return self.wants_commit or self.size < layers.dirty.kept
+        return self.forces_commit or self.size < layers.dirty.kept  # `kept`: the bytes of the base that still remain
 
 
 class _Buffered(NamedTuple):
-    """What a truncation in the buffers has turned out to be."""
+    """The result of buffering a truncation."""
 
     is_delayed: bool
     removes_stored_bytes: bool
-    saved: Savepoint | None  # undoes it if its commit fails
+    savepoint: Savepoint | None  # undoes it if its commit fails
 
 
 def truncate(
@@ -76,17 +78,17 @@ def truncate(
 
     # 2. Change the size in the buffers.
     ahead = _revision_ahead(content, layout) if size <= content.layers.size else None
-    request = _Request(size, layout, draft, is_resent=is_resent, wants_commit=is_immediate or ahead is not None)
+    request = _Request(size, layout, draft, is_resent=is_resent, forces_commit=is_immediate or ahead is not None)
     buffered = _buffer_in_order(content, request)
 
     # 3. Commit, as the table in the module's docstring says.
     if buffered.is_delayed:  # it has made the latest revision the base, so none is ahead any more
         if is_immediate:
-            _commit_truncation(content, buffered.saved)
-    elif buffered.removes_stored_bytes or request.wants_commit:
-        _commit_truncation(content, buffered.saved)
+            _commit_truncation(content, buffered.savepoint)
+    elif buffered.removes_stored_bytes or request.forces_commit:
+        _commit_truncation(content, buffered.savepoint)
         if ahead is not None:
-            _truncate_merged(content, request, ahead)
+            _truncate_again(content, request, ahead)
 
     # 4. An empty file starts a rewrite, and its earlier losses no longer matter.
     if size == 0:
@@ -94,7 +96,7 @@ def truncate(
         content.services.abandoned.forget(content.node.inode)
 
 
-def _truncate_merged(content: Content, request: _Request, ahead: FileStatus) -> None:
+def _truncate_again(content: Content, request: _Request, ahead: FileStatus) -> None:
     """Truncate once more if the commit has left the other client's bytes beyond the new size.
 
     That happens if no byte of the base was removed, so that the commit had only data to send. The revision that was
@@ -113,7 +115,7 @@ def record_empty(content: Content) -> None:
 
 
 def merge_before_resize(content: Content, size: int, status: FileStatus) -> None:
-    """If `status` is ahead, commit first. The truncation then needs no `_truncate_merged`, and can be undone."""
+    """Commit if `status` is ahead, so that the truncation that follows takes one commit and can be undone."""
     if not status.size or revision_of(status) <= revision_of(content.layers.base):
         return
     try:
@@ -133,7 +135,7 @@ def _settle_earlier_changes(content: Content, size: int, layout: Layout | None, 
         content.commit()
     if layout is None:  # a delayed truncation drops failed changes instead
         content.settle()
-    if layout is not None and is_distant(layers.base, layout.status):  # a restore may lie between them
+    elif is_distant(layers.base, layout.status):  # the masters may have been restored between these revisions
         content.check_lost()
 
 
@@ -150,14 +152,14 @@ def _revision_ahead(content: Content, layout: Layout | None) -> FileStatus | Non
 def _buffer_in_order(content: Content, request: _Request) -> _Buffered:
     """Buffer a truncation, after the commit in flight if it depends on that commit's result.
 
-    A truncation that is committed now must wait, or raise: behind an unanswered commit it would fail, and yet take
-    effect later. A delayed one only tries to finish the commit, so that it can start from the later revision `layout`.
+    If that commit stays unanswered, a truncation that `needs_commit` raises here. Once buffered, it would fail, and yet
+    take effect later. Any other one continues; it has waited only so that it can start from the revision in `layout`.
     """
     commit = content.get_commit()
     layers = content.layers
     layout = request.layout
     with layers.lock:
-        must_wait = request.may_be_committed(layers)
+        must_wait = request.needs_commit(layers)
         has_later_layout = layout is not None and revision_of(layout.status) > revision_of(layers.base)
         if not must_wait and not has_later_layout:
             return _buffer(content, request)
@@ -182,7 +184,7 @@ def _buffer(content: Content, request: _Request) -> _Buffered:
     assert layers.lock.locked()
     size = request.size
     commit.require_usable()
-    saved = _savepoint(content) if request.may_be_committed(layers) and not request.is_resent else None
+    savepoint = _savepoint(content) if request.needs_commit(layers) and not request.is_resent else None
 
     is_delayed = False
     removes_stored_bytes = False
@@ -198,7 +200,7 @@ def _buffer(content: Content, request: _Request) -> _Buffered:
     if rules.extends_late_changes(commit.state, layers, size) and content.services.has_writers(content.node):
         commit.report(machine.Written())  # a running program continues the failed changes of a closed file
     layers.truncate(size, request.draft)
-    return _Buffered(is_delayed=is_delayed, removes_stored_bytes=removes_stored_bytes, saved=saved)
+    return _Buffered(is_delayed=is_delayed, removes_stored_bytes=removes_stored_bytes, savepoint=savepoint)
 
 
 def _savepoint(content: Content) -> Savepoint | None:
@@ -217,20 +219,20 @@ def _savepoint(content: Content) -> Savepoint | None:
     )
 
 
-def _commit_truncation(content: Content, saved: Savepoint | None) -> None:
-    """Commit a truncation, or raise. It has succeeded if only the data that precedes it could not be stored."""
+def _commit_truncation(content: Content, savepoint: Savepoint | None) -> None:
+    """Commit a truncation, or raise. If the commit stores it, but fails to store earlier writes, do not raise."""
     commit = content.get_commit()
     layers = content.layers
     with commit.lock:
-        was_cut = layers.dirty.kept < layers.base.size
+        shortens_base = layers.dirty.kept < layers.base.size
         try:
             content.commit()
         except DfsError as error:
             with layers.lock:
-                if was_cut and rules.is_only_data_left(commit.state, layers):
-                    content.is_failure_reported = False  # the next close or fsync reports the data
+                if shortens_base and rules.is_only_data_left(commit.state, layers):
+                    content.is_failure_reported = False  # the next close or fsync reports the error
                     return
                 revision = content.node.committed_revision
-                commit.report(machine.TruncationFailed(error=error, saved=saved, committed_revision=revision))
+                commit.report(machine.TruncationFailed(error=error, saved=savepoint, committed_revision=revision))
                 content.expire()
             raise

@@ -52,7 +52,7 @@ def write(content: Content, offset: int, data: memoryview, draft: bytes = b"", *
     is_first_overwrite = not is_mapped and not layers.has_ranges and offset < layers.base.size
     if is_first_overwrite and services.memory.is_scarce:  # in a versioned directory, even that uses up quota
         services.refusals.check_rewrite(content.node)
-    _make_room(content, 0 if is_mapped else end)  # no quota refuses an end of 0
+    _require_room(content, 0 if is_mapped else end)  # an end of 0 skips the check of the quotas
 
     with layers.lock:
         if commit.state.phase is not Phase.NORMAL:
@@ -73,27 +73,30 @@ def write(content: Content, offset: int, data: memoryview, draft: bytes = b"", *
 def _update_before_write(content: Content) -> None:
     """Learn what other clients have stored before this write, if the masters answer soon.
 
-    The commit of an emptied file moves the appends of others behind its data, which is wrong for appends that preceded
-    the write. And failed changes that another client's revision has superseded must not be revived by the write.
+    Two cases need this:
+
+    - The commit of an emptied file moves the appends of other clients behind its data. It must not move those that
+      preceded the write.
+    - If another client's revision has superseded failed changes, the write must not revive them.
     """
     services = content.services
     if content.is_current or not services.nodes.freshness.is_tracked(time.monotonic()):  # untracked: an outage
         return
-    thread = ThreadPoolExecutor(1, "dfs-mount-lookup")  # the shared threads may all be busy with commits
+    executor = ThreadPoolExecutor(1, "dfs-mount-lookup")  # the shared threads may all be busy with commits
     asked_s = time.monotonic()
-    reply = thread.submit(services.client.lookup, content.node.path)
-    thread.shutdown(wait=False)
+    reply = executor.submit(services.client.lookup, content.node.path)
+    executor.shutdown(wait=False)
     with suppress(DfsError, TimeoutError):
         content.update(reply.result(FIRST_WRITE_WAIT_S), asked_s)
 
 
 def append(content: Content, data: memoryview, request: int = 0, thread: int = 0) -> None:
-    """Buffer an O_APPEND request of a thread. After an error nothing of it is buffered."""
+    """Buffer the O_APPEND write with the FUSE ID `request`. After an error, none of its data is buffered."""
     commit = content.get_commit()
     layers = content.layers
     check_size(content, content.size + len(data))
-    if not layers.appended.is_continued_by(thread):
-        _make_room(content, content.size + len(data))
+    if not layers.appended.is_continued_by(thread):  # the kernel splits large writes; check only the first part
+        _require_room(content, content.size + len(data))
     while True:
         with layers.lock:
             commit.require_usable()
@@ -126,18 +129,18 @@ def check_size(content: Content, size: int) -> None:
         raise LimitExceeded(f"{content.node.shown_path!r} would exceed {SIZE_TOTAL_MAX} bytes, including replicas")
 
 
-def _make_room(content: Content, end: int) -> None:
+def _require_room(content: Content, end: int) -> None:
     """Raise unless the quotas and the mount's memory can take a write that ends at this offset."""
     check_quotas(content, end)
     memory = content.services.memory
-    if content.has_failed:  # before it holds even more memory, retry its commit, and fail the write with that
+    if content.has_failed:  # retry the commit before the file takes more memory; its error fails the write
         with content.layers.lock:
             held_size = content.layers.written
         is_memory_needed = held_size > 0 and (memory.is_full or memory.is_scarce)
         if held_size >= content.services.chunk_size or is_memory_needed:
             content.commit()
     if memory.is_exhausted:
-        _refuse_for_memory(content)
+        _refuse_if_commits_failed(content)
 
 
 def admit_rewrite(content: Content) -> None:
@@ -146,11 +149,11 @@ def admit_rewrite(content: Content) -> None:
         return
     content.services.refusals.check_rewrite(content.node)
     if content.services.memory.is_nearly_exhausted:
-        _refuse_for_memory(content)
+        _refuse_if_commits_failed(content)
 
 
-def _refuse_for_memory(content: Content) -> None:
-    """Raise if failed commits are why the memory is used up. Otherwise the running commits free it."""
+def _refuse_if_commits_failed(content: Content) -> None:
+    """Raise if failed commits hold the memory that is used up. Otherwise the running commits will free it."""
     failed_count = len(content.services.failed) + len(content.services.copies.waiting)
     if failed_count:
         log.error("mount_memory_exhausted", path=content.node.shown_path, failed_files=failed_count)
