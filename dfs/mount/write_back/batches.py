@@ -31,7 +31,7 @@ log = get_logger(__name__)
 
 
 class Batches:
-    """Sends batches. Only the sending thread uses it."""
+    """Only the sending thread uses this class."""
 
     def __init__(self, core: Core, chunk_size: int) -> None:
         self._upload = core.upload.for_write_back()
@@ -56,7 +56,7 @@ class Batches:
             except NOT_STORED as error:
                 log.warning("mount_batch_sent_inline", path=_first_path(batch), reason=error.message)
                 delegate.is_inline = True
-                delegate.is_ending = True  # it takes no more changes
+                delegate.is_ending = True  # defer no more changes
         if delegate.is_inline:
             request = _with_inline_data(request, batch)
         count = len(request.changes)
@@ -103,7 +103,7 @@ def _with_inline_data(request: m.WriteBack, batch: Sequence[Queued]) -> m.WriteB
 
 
 def _with_first_extent(queued: Queued, extents: Sequence[NewExtent]) -> m.DeferredChange:
-    """Return a change with the location of its data. It has room for one extent; others go in `more_extents`."""
+    """Return a change with its first extent. Any others go in the field `more_extents` of the request."""
     return replace(queued.change, extent=extents[0] if extents else None)
 
 

@@ -84,9 +84,9 @@ class Delegate:
         self._offset_min_us = grant.time_us - int(now_s * 1e6)
         self._offset_max_us = grant.time_us + _MASTER_RESOLUTION_US - int(asked_s * 1e6)
         self.see_time(grant.time_us)
-        self.allow(grant.allowance, unsent=())
+        self.set_allowance(grant.allowance, unsent=())
 
-    def allow(self, allowance: m.Allowance, unsent: Collection[Queued]) -> None:
+    def set_allowance(self, allowance: m.Allowance, unsent: Collection[Queued]) -> None:
         """Replace the allowance by one from the masters, who have not charged the `unsent` changes to it yet."""
         self._names_left = allowance.names - sum(queued.change.is_creation for queued in unsent)
         self._size_left = allowance.size - sum(len(queued.data) for queued in unsent)

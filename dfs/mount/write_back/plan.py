@@ -24,7 +24,7 @@ from dfs.net.parts import TIME_NOW, FileStatus, Kind, NewAttributes, split_time
 from dfs.rules import acl
 
 _NO_ATTRIBUTES: Final = NewAttributes()
-_EXTENTS_MAX: Final = 32  # a longer list may count towards the limit of the cluster
+_EXTENTS_MAX: Final = 32  # of a file; more may count towards the cluster's limit on extents
 _DEFERRABLE_TYPES: Final = (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK, stat.S_IFIFO, stat.S_IFSOCK)
 
 type Update = tuple[str, FileStatus | None]  # a path and its new status in the view; None removes the entry
@@ -49,8 +49,6 @@ class Context(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """The result of a mutation."""
-
     change: m.DeferredChange  # to send to the masters later
     reply: m.Message  # to give to the caller now
     updates: tuple[Update, ...]  # to apply to the view, in order
@@ -58,7 +56,7 @@ class Plan(NamedTuple):
 
 
 def plan(context: Context, message: m.Mutation) -> Plan:
-    """Return the result of a mutation. Raise `Undecided` if it is not certain, or `Unloaded` to fetch an entry."""
+    """Return the result of a mutation. Raise `Undecided` if it is uncertain, or `Unloaded` as the view does."""
     planner = _PLANNERS[type(message)]
     try:
         return planner(context, message)
@@ -107,7 +105,7 @@ def _create(context: Context, message: m.CreateFile | m.MakeDirectory) -> Plan:
         attributes=requested,
         link=link,
     )
-    updates = ((path, status), _touched(context, directory))
+    updates = ((path, status), _touch_directory(context, directory))
     return Plan(change, m.StatReply(as_replied(status)), updates, entries=(view.entry(path, inode),))
 
 
@@ -121,13 +119,13 @@ def _write(context: Context, message: m.CommitFile | m.AppendExtents) -> Plan:
         action = m.Action.REPLACE_CONTENT
         requested = message.attributes or _NO_ATTRIBUTES
         is_current = message.version == old.version  # the writer has started from the file's present content
-        directory, _name, _inode = view.entry(old.path, old.inode)
+        directory_inode, _name, _inode = view.entry(old.path, old.inode)
     else:
         action = m.Action.APPEND
         mtime_us, rest_ns = split_time(message.mtime_ns) if message.mtime_ns else (None, 0)
         requested = NewAttributes(mtime_us=mtime_us, mtime_rest_ns=rest_ns)
         is_current = message.seen == (old.version, old.size)
-        directory = 0  # an append does not depend on the directory that the file is in
+        directory_inode = 0  # an append does not depend on the directory that the file is in
         size += old.size
         extent_count += old.extent_count
     is_plain = stat.S_ISREG(old.mode) and not old.hole_size and old.replication == context.replication
@@ -143,7 +141,7 @@ def _write(context: Context, message: m.CommitFile | m.AppendExtents) -> Plan:
     change = m.DeferredChange(
         action=action,
         paths=(old.path,),
-        expected=(_expected(old, directory),),
+        expected=(_expected(old, directory_inode),),
         time_us=context.time_us,
         number=revision,
         attributes=requested,
@@ -190,7 +188,7 @@ def _delete(context: Context, message: m.Delete) -> Plan:
 def _remove_directory(context: Context, message: m.RemoveDirectory) -> Plan:
     path, directory = _resolve_entry(context.view, message.path)
     old = context.view.existing(path)
-    if context.view.names(path):
+    if context.view.names(path):  # it may have entries
         raise Undecided
     return _plan_removal(context, m.Action.REMOVE_DIRECTORY, old, directory=directory, reply=m.Done())
 
@@ -218,9 +216,9 @@ def _rename(context: Context, message: m.Rename) -> Plan:
         expected=(_expected(moved, source_directory.inode), _expected(replaced, target_directory.inode)),
         time_us=context.time_us,
     )
-    updates: list[Update] = [(source, None), (target, status), _touched(context, source_directory)]
+    updates: list[Update] = [(source, None), (target, status), _touch_directory(context, source_directory)]
     if target_directory.path != source_directory.path:
-        updates.append(_touched(context, target_directory))
+        updates.append(_touch_directory(context, target_directory))
     target_inode = moved.inode if replaced is None else replaced.inode
     entries = (view.entry(source, moved.inode), view.entry(target, target_inode))
     return Plan(change, m.StatReply(as_replied(status)), tuple(updates), entries)
@@ -236,8 +234,7 @@ _PLANNERS: Final[dict[type[m.Mutation], Callable[[Context, Any], Plan]]] = {
     m.RemoveDirectory: _remove_directory,
     m.Rename: _rename,
 }
-# The types of the mutations that can be deferred, except the writes.
-WITHOUT_DATA: Final = frozenset(kind for kind, planner in _PLANNERS.items() if planner is not _write)
+DEFERRABLE_WITHOUT_DATA: Final = frozenset(kind for kind, planner in _PLANNERS.items() if planner is not _write)
 
 
 def _resolve_entry(view: View, request_path: str) -> tuple[str, FileStatus]:
@@ -290,7 +287,7 @@ def _plan_removal(
     change = m.DeferredChange(
         action=action, paths=(old.path,), expected=(_expected(old, directory.inode),), time_us=context.time_us
     )
-    updates = ((old.path, None), _touched(context, directory))
+    updates = ((old.path, None), _touch_directory(context, directory))
     return Plan(change, reply, updates, entries=(context.view.entry(old.path, old.inode),))
 
 
@@ -305,17 +302,17 @@ def _attributes_of(status: FileStatus) -> rules.Attributes:
     )
 
 
-def _expected(status: FileStatus | None, directory: int = 0) -> m.Expected:
+def _expected(status: FileStatus | None, directory_inode: int = 0) -> m.Expected:
     """Describe an entry as the mount saw it. After a revocation, a change applies only if it is still the same."""
     if status is None:
-        return m.Expected(directory=directory)
+        return m.Expected(directory=directory_inode)
     return m.Expected(
         inode=status.inode,
         version=status.version,
         mode=status.mode,
         uid=status.uid,
         gid=status.gid,
-        directory=directory,
+        directory=directory_inode,
     )
 
 
@@ -342,7 +339,7 @@ def _with_attributes(context: Context, old: FileStatus, attributes: rules.Attrib
     )
 
 
-def _touched(context: Context, directory: FileStatus) -> Update:
+def _touch_directory(context: Context, directory: FileStatus) -> Update:
     """Return the update of a directory whose entries change."""
     time_us = context.time_us
     status = replace(directory, mtime_ms=time_us // 1000, mtime_us=time_us, mtime_rest_ns=0, ctime_us=time_us)

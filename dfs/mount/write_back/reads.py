@@ -44,13 +44,13 @@ class Reads:
 
     def ask[T: m.Message](self, message: m.Message, reply: type[T], deadline: Deadline, *, is_patient: bool) -> T:
         """Return the reply to a query, as it will be once the masters have all deferred changes."""
-        local: m.Message | None = None
+        early_reply: m.Message | None = None  # one that needs no flush
         if isinstance(message, m.Stat | m.ListDirectory):
-            local = self._view_access.answer_locally(_read_from_view, message, deadline)
+            early_reply = self._view_access.answer_locally(_read_from_view, message, deadline)
         elif isinstance(message, m.ListQuotas):
-            local = self._unaffected_quotas(message, deadline)
-        if local is not None:
-            return expect(local, reply)
+            early_reply = self._unaffected_quotas(message, deadline)
+        if early_reply is not None:
+            return expect(early_reply, reply)
         self.flush_for(message, deadline)
         delegate = self._sender.delegate
         if delegate is not None and type(message) in _HAVE_UNDER:
@@ -91,7 +91,7 @@ class Reads:
             case m.AcquireDelegation():
                 inode = message.delegation.inode
             case m.LocateFiles():
-                inode = 0  # as for a full path
+                inode = 0  # not known, as for a full path
             case m.ListQuotas() | m.KeepOpen() if self._sender.failure is None:
                 # Quotas should count the queued changes, and an open file may exist only in the queue. Neither request
                 # is worth failing for, so the wait is short, and is skipped while sending fails.
@@ -111,8 +111,8 @@ class Reads:
         Call this through `ViewAccess.answer_locally`, which handles `Undecided`.
         """
         assert self._sender.lock.locked()
-        inode, name = split_request_path(message.path)
-        status = delegate.view.existing(delegate.view.resolve(inode, name))
+        path = delegate.view.resolve(*split_request_path(message.path))
+        status = delegate.view.existing(path)
         data = self._sender.queue.content(status.version) if status.size else b""
         if data is None:  # the content was sent already, or only an append is queued
             raise Undecided
@@ -137,8 +137,7 @@ class Reads:
 
 
 def _read_from_view(delegate: Delegate, message: m.Stat | m.ListDirectory) -> m.Message:
-    inode, name = split_request_path(message.path)
-    path = delegate.view.resolve(inode, name)
+    path = delegate.view.resolve(*split_request_path(message.path))
     if isinstance(message, m.ListDirectory):
         return delegate.view.page(path, message.after, message.limit)
     status = delegate.view.get(path)

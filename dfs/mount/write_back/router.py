@@ -35,12 +35,12 @@ from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.handover.calls import CallJournal
 from dfs.mount.write_back.activity import Activity
 from dfs.mount.write_back.delegate import Delegate
-from dfs.mount.write_back.plan import WITHOUT_DATA, Context, Credentials, plan
+from dfs.mount.write_back.plan import DEFERRABLE_WITHOUT_DATA, Context, Credentials, plan
 from dfs.mount.write_back.queue import Queued
 from dfs.mount.write_back.reads import Reads
 from dfs.mount.write_back.sender import Sender
 from dfs.mount.write_back.view import Undecided, split_request_path
-from dfs.mount.write_back.view_access import ViewAccess, paths_of, way_to
+from dfs.mount.write_back.view_access import ViewAccess, paths_of, steps_to
 from dfs.net import messages as m
 from dfs.net.blocking.channel import expect
 from dfs.net.parts import CallId, Kind
@@ -49,7 +49,7 @@ from dfs.runtime.clock import Deadline
 
 QUEUED_CHANGES_MAX: Final = 2048  # a recall must be able to send them all in time; `Pace` limits their size
 _DEFER_ATTEMPTS: Final = 2  # the second follows a flush that makes room
-# These may overtake the queued changes.
+# The mutations that may overtake the queued changes.
 _UNORDERED: Final = frozenset({m.KeepLocks, m.UnlockFile, m.ReturnDelegation, m.ReturnDirectories})
 
 
@@ -76,12 +76,12 @@ class Router(Interceptor):
         self._timeout_s = timeout_s
         self._may_defer = may_defer
         self._current_change = current_change
-        self._observe = observe
+        self._observe_ctimes = observe
         self._ask: Ask  # passes a query on to the masters; `wrap_ask` sets it
         self._change: Mutate  # likewise for a mutation
         self.is_enabled = False
         self.file_size_max = -1  # of the data of a deferred change; until `enable`, not even an empty file fits
-        self._activity = Activity()  # the sender's lock guards this and the next
+        self._activity = Activity()  # the sender's lock guards this and `_is_acquiring`
         self._is_acquiring = False
 
     def enable(
@@ -168,19 +168,18 @@ class Router(Interceptor):
             # A file lock, or the delegation of one file's locks. It waits only for the changes of that file.
             self._reads.flush_for(message, deadline)
             return self._change(build, reply, deadline)
-        if type(message) in WITHOUT_DATA:  # deferrable, and not a write, whose committer has called `defer` itself
+        if type(message) in DEFERRABLE_WITHOUT_DATA:  # for a write, the commit has already tried `defer`
             answer = self.defer(message, deadline=deadline)
             if answer is not None:
                 return expect(answer, reply)
         if self._journal.has_recorded(message):
             # The replay of a direct mutation. It was first sent before the queued changes, so it need not wait.
-            # The view would not show its result, so stop deferring: `end` sends the queue and returns the delegations
-            # in the background, whereas `give_back` also waits for that.
-            self.sender.end()
+            # The view would not show its result, so stop deferring.
+            self.sender.start_return()
             return self._change(build, reply, deadline)
         return self._send_direct(message, reply, deadline)
 
-    def _check_rejections(self) -> tuple[int, ...]:
+    def _require_unmarked(self) -> tuple[int, ...]:
         """Return the sessions that make this thread's mutation. Raise if one of them, or its file, is marked."""
         inode, sessions = self._current_change()
         self.sender.rejections.require_unmarked(inode, sessions)
@@ -189,9 +188,9 @@ class Router(Interceptor):
     def _send_direct[T: m.Message](self, message: m.Mutation, reply: type[T], deadline: Deadline) -> T:
         """Send a mutation after all queued changes, and make the view forget what it may have changed."""
         if self._displaces_subtree(message):
-            self.sender.give_back(deadline)
+            self.sender.return_and_wait(deadline)
         with self._view_access.suspended(deadline):
-            self._check_rejections()
+            self._require_unmarked()
             delegate = self.sender.delegate
             under = b""
             if delegate is not None and delegate.view.roots:
@@ -205,7 +204,7 @@ class Router(Interceptor):
                     changed_us = getattr(answer, "changed_us", 0)
             except errors.DfsError as error:
                 if error.may_have_happened:  # it may still be applied, and the view would not show that
-                    self.sender.end()
+                    self.sender.start_return()
                 raise
             finally:
                 if delegate is not None:
@@ -265,7 +264,7 @@ class Router(Interceptor):
         number = delegate.next_number()
         if self.sender.failure is not None:  # the masters may not take this change either
             raise Undecided
-        sessions = self._check_rejections()
+        sessions = self._require_unmarked()
         queue_size_max = min(delegate.pace.queue_size_max, self._memory_size)
         is_queue_full = len(queue) >= QUEUED_CHANGES_MAX or queue.size >= queue_size_max
         if is_queue_full or not number or view.is_full:  # `number` is 0 if the allowance has none left
@@ -286,7 +285,7 @@ class Router(Interceptor):
         for path, status in planned.updates:
             if status is not None and status.kind is Kind.DIRECTORY and status.inode in view:
                 ctime_before_us = view.existing(path).ctime_us
-                self._observe([(status.inode, ctime_before_us, status.ctime_us)])
+                self._observe_ctimes([(status.inode, ctime_before_us, status.ctime_us)])
             view.put(path, status, is_new=True)  # the view ignores `is_new` for a directory that it knows
         return planned.reply
 
@@ -294,8 +293,7 @@ class Router(Interceptor):
 
     def _consider_acquiring(self, message: m.Mutation, deadline: Deadline) -> None:
         """Count a mutation outside the delegated subtrees, and acquire its directory if that changes often."""
-        first_path = paths_of(message)[0]
-        inode, name = split_request_path(first_path)
+        inode, name = split_request_path(paths_of(message)[0])
         delegate = self.sender.delegate
         if delegate is not None and (inode in delegate.view or delegate.is_ending):
             return
@@ -305,7 +303,7 @@ class Router(Interceptor):
         directory = node if node.kind is Kind.DIRECTORY else node.parent
         if directory is None or "/" in name:  # the directory of the changed entry is not known
             return
-        if delegate is not None and way_to(delegate.view, directory) is not None:  # delegated, but not loaded yet
+        if delegate is not None and steps_to(delegate.view, directory) is not None:  # delegated, but not loaded yet
             return
         with self.sender.lock:
             # When `rm -r` removes a delegated directory, it continues in the parent, so acquire that at once.
@@ -321,11 +319,11 @@ class Router(Interceptor):
         self._acquire(directory, delegate, deadline)
 
     def _acquire(self, directory: Node, delegate: Delegate | None, deadline: Deadline) -> None:
-        """Try to acquire a delegation. After an error, the mutation is sent directly, and has its own outcome."""
+        """Try to acquire a delegation, and clear `_is_acquiring`. After an error, the mutation is sent directly."""
         try:
             with suppress(errors.DfsError), self._view_access.suspended(deadline):
                 if delegate is not None and len(delegate.view.roots) >= m.DELEGATED_DIRECTORIES_MAX:
-                    self.sender.give_back(deadline)
+                    self.sender.return_and_wait(deadline)
                 self.sender.acquire(directory.inode, deadline)
         finally:
             with self.sender.lock:

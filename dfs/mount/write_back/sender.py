@@ -101,7 +101,7 @@ class Sender:
             return
         oldest = self.queue.changes[0].change
         if oldest.time_us * 1000 < time_ns:
-            self._return_delegations(self.delegate)
+            self._send_return(self.delegate)
 
     def resume(self) -> None:
         """Finish the work of the previous daemon, if any."""
@@ -109,19 +109,19 @@ class Sender:
             self._start_threads(delegate)
 
     def close(self, deadline: Deadline) -> None:
-        """Send all changes and return the delegations. Retry until the deadline, unless only the return fails."""
+        """Send all changes, with retries until the deadline. Then try once to return the delegations."""
         with self.lock:
-            self.end()
+            self.start_return()
             self.changed.wait_for(lambda: not self.queue, deadline.remaining_s())
             with suppress(errors.DfsError):
-                self.give_back(deadline)
+                self.return_and_wait(deadline)
             self.stop()
 
     def stop(self) -> None:
         """End the threads without sending anything more."""
         with self.lock:
             self._is_stopped = True
-            self.end()
+            self.start_return()  # here it only refuses further changes, and wakes the threads
 
     # --- requests of other threads --------------------------------------------------------------------------
 
@@ -148,9 +148,9 @@ class Sender:
                     delegate.slot = self._handover.replace(delegate.slot, DELEGATE, key=0, value=delegate.note)
         except errors.DfsError as error:
             if error.may_have_happened or isinstance(error, errors.Fenced):  # it is not known what the delegate holds
-                self.end()
+                self.start_return()
             elif is_new:  # the masters do not know the ID, so there is nothing to return
-                self._forget(delegate)
+                self._drop_delegate(delegate)
             raise
         finally:
             if is_new and self.delegate is delegate:
@@ -178,18 +178,18 @@ class Sender:
                 end = self.queue.end
             self._await(lambda: self.queue.start >= end, deadline)
 
-    def end(self) -> None:
-        """Take no more changes, and start to return the delegations."""
+    def start_return(self) -> None:
+        """Take no more changes. The sending thread then sends the queue, and returns the delegations."""
         with self.lock:
             if self.delegate is not None:
                 self.delegate.is_ending = True
                 self._hurry()
 
-    def give_back(self, deadline: Deadline) -> None:
-        """Send all changes, and wait until the delegations are returned."""
+    def return_and_wait(self, deadline: Deadline) -> None:
+        """Like `start_return`, but wait until the delegations are returned."""
         with self.lock:
             if (delegate := self.delegate) is not None:
-                self.end()
+                self.start_return()
                 self._await(lambda: self.delegate is not delegate, deadline)
 
     def _await(self, is_done: Callable[[], bool], deadline: Deadline) -> None:
@@ -214,26 +214,27 @@ class Sender:
     # --- the threads ----------------------------------------------------------------------------------------
 
     def _start_threads(self, delegate: Delegate) -> None:
-        for work in self._run, self._follow_recalls:
+        for work in self._send_queue, self._follow_recalls:
             threading.Thread(target=work, args=(delegate,), name="dfs-mount-write-back", daemon=True).start()
 
-    def _run(self, delegate: Delegate) -> None:
-        """Send batches, and finally return the delegations."""
+    def _send_queue(self, delegate: Delegate) -> None:
+        """Run the sending thread: send batches, and finally return the delegations."""
         while (batch := self._next_batch(delegate)) is not None:
             try:
                 if batch:
-                    self._send(delegate, batch)
+                    self._send_batch(delegate, batch)
                 else:
-                    self._return_delegations(delegate)
-                    self._forget(delegate)
+                    self._send_return(delegate)
+                    self._drop_delegate(delegate)
             except errors.DfsError as error:
-                self._fail(error)
+                self._record_failure(error)
             except Exception:  # without this thread, the changes would be lost
                 log.exception("mount_write_back_crashed")
-                self._fail(errors.InternalError("the changes could not be written back; see the log of the mount"))
+                crash = errors.InternalError("the changes could not be written back; see the log of the mount")
+                self._record_failure(crash)
 
     def _next_batch(self, delegate: Delegate) -> list[Queued] | None:
-        """Wait for work. Return an empty batch if the delegations must be returned, and None after that."""
+        """Wait until a request is due. An empty batch means to return the delegations, and None ends the thread."""
         with self.lock:
             while self.delegate is delegate and not self._is_stopped:
                 is_idle = not self.queue and not delegate.is_ending
@@ -249,7 +250,7 @@ class Sender:
                 return self.queue.batch(delegate.pace.batch_size_max)
             return None
 
-    def _send(self, delegate: Delegate, batch: list[Queued]) -> None:
+    def _send_batch(self, delegate: Delegate, batch: list[Queued]) -> None:
         """Send a batch, and remove the changes that the masters have applied or rejected from the queue."""
         start = self.queue.start - delegate.note.start  # the masters count from the delegate's first change
         began_s = boot_s()
@@ -263,25 +264,25 @@ class Sender:
                 _log_rejection(queued.change, code)
                 rejected.append(queued)
         if reply.must_return:  # the results may differ from those that the mount has computed
-            self.end()
+            self.start_return()
             self._invalidate([entry for queued in done for entry in queued.entries])
         with self.lock:
             if rejected:
                 self.rejections.add(rejected)
             self.queue.remove(len(done))
-            delegate.allow(reply.allowance, unsent=self.queue.changes)
+            delegate.set_allowance(reply.allowance, unsent=self.queue.changes)
             self.failure = None
-            has_batch = len(self.queue) >= m.WRITE_BACK_CHANGES_MAX or self.queue.size >= delegate.pace.batch_size_max
-            if has_batch or delegate.is_ending:
+            fills_batch = len(self.queue) >= m.WRITE_BACK_CHANGES_MAX or self.queue.size >= delegate.pace.batch_size_max
+            if fills_batch or delegate.is_ending:
                 self._due_s = _AT_ONCE
             self.changed.notify_all()
-            if len(done) < sent_count:
+            if len(done) < sent_count:  # the masters are busy
                 self.changed.wait_for(lambda: self._is_stopped, BUSY_PAUSE_S)
 
-    def _return_delegations(self, delegate: Delegate) -> None:
+    def _send_return(self, delegate: Delegate) -> None:
         self._core.change(lambda call: m.ReturnDirectories(call, delegate.note.id), m.Done)
 
-    def _fail(self, error: errors.DfsError) -> None:
+    def _record_failure(self, error: errors.DfsError) -> None:
         """Record a failed attempt for the threads that wait, and schedule the next one."""
         with self.lock:
             is_new_error = self.failure is None or self.failure.code != error.code
@@ -293,7 +294,7 @@ class Sender:
             self._due_s = boot_s() + RETRY_S
             self.changed.notify_all()
 
-    def _forget(self, delegate: Delegate) -> None:
+    def _drop_delegate(self, delegate: Delegate) -> None:
         with self.lock:
             self._handover.records.drop([delegate.slot])
             self.delegate = None
@@ -321,7 +322,7 @@ class Sender:
                     delegate.valid_until_s = asked_s + lease_s()
                     continue
                 if self.delegate is delegate:
-                    self.end()
+                    self.start_return()
                 pause_s = asked_s + poll_s - boot_s()
                 self.changed.wait_for(lambda: self.delegate is not delegate, pause_s)
 

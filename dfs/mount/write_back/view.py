@@ -73,7 +73,7 @@ class _Directory:
     | Not read | False | "" | False |
     | Partly read | True | The last name read | False |
     | Read, but some names are only in the filter | True | None | False |
-    | Wholly in `names` | True | None | True |
+    | Wholly in `names`, as for a new directory | True | None | True |
     """
 
     __slots__ = ("absent_paths", "inode", "is_complete", "is_listed", "miss_count", "names", "root", "unread_after")
@@ -83,9 +83,9 @@ class _Directory:
         self.root = root  # the inode of the delegated directory that contains it
         self.names: set[str] = set()  # of all entries that the view knows, and perhaps of some that no longer exist
         self.absent_paths: set[str] = set()  # those in it that the view has recorded as free
-        self.is_listed = False  # its first page was read, or it was created empty
-        self.is_complete = False  # `names` includes all entries that exist
-        self.unread_after: str | None = ""  # the name after which the listing continues; None at its end
+        self.is_listed = False
+        self.is_complete = False
+        self.unread_after: str | None = ""
         self.miss_count = 0  # free names that the masters were asked about since the last page
 
     @property
@@ -138,15 +138,15 @@ class View:
             # match only makes the view ask the masters.
             self._filter = old_filter
             self._filter.add(old.inode, old.names)
-            restored = self._restore(path, old_directories)
+            restored = self._restore_directory(path, old_directories)
             restored.is_listed = True
             restored.unread_after = old.unread_after
 
-    def _restore(self, path: str, old_directories: dict[str, _Directory]) -> _Directory:
+    def _restore_directory(self, path: str, old_directories: dict[str, _Directory]) -> _Directory:
         """Add a directory without its entries. Add its ancestors too, so that `forget` notices their changes."""
         if path not in self._directories:
             parent_path, name = _split(path)
-            parent = self._restore(parent_path, old_directories)
+            parent = self._restore_directory(parent_path, old_directories)
             parent.names.add(name)
             old = old_directories[path]
             self._directories[path] = _Directory(old.inode, old.root)

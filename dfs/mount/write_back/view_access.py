@@ -63,7 +63,7 @@ class ViewAccess:
     ) -> T | None:
         """Return `answer(delegate, message, *arguments)`, or None if only the masters can answer.
 
-        `answer` runs under the sender's lock, and again after each load.
+        `answer` runs under the sender's lock. It is repeated after `Unloaded`, and `Undecided` yields None.
         """
         sender = self._sender
         is_change = isinstance(message, m.Mutation)
@@ -75,10 +75,10 @@ class ViewAccess:
                 if delegate is None or not delegate.is_valid or self._direct_count:
                     return None
                 try:
-                    if not isinstance(message, m.Stat | m.Locate):
+                    if not isinstance(message, m.Stat | m.Locate):  # these go to the masters if their inode is unknown
                         for path in paths_of(message):
                             inode, _name = split_request_path(path)
-                            self._reach(delegate.view, inode)
+                            self._require_loaded(delegate.view, inode)
                     return answer(delegate, message, *arguments)
                 except Undecided:
                     return None
@@ -98,15 +98,15 @@ class ViewAccess:
         if delegate is not None and not delegate.is_ending:
             self._direct_ended.wait_for(lambda: not self._direct_count, DIRECT_WAIT_S)
 
-    def _reach(self, view: View, inode: int) -> None:
-        """Load an inode into the view, through the names under which the kernel knows it."""
+    def _require_loaded(self, view: View, inode: int) -> None:
+        """Raise `Unloaded` for the first entry that the view lacks on the kernel's path to an inode."""
         if inode in view:
             return
         node = self._nodes.by_number(inode)
         if node is None:
             return
-        for directory, name in way_to(view, node) or ():
-            view.get(view.resolve(directory, name))  # raises `Unloaded` for the first entry that the view lacks
+        for directory, name in steps_to(view, node) or ():
+            view.get(view.resolve(directory, name))
 
     def _load(self, delegate: Delegate, request: m.Stat | m.ListDirectory, generation: int, deadline: Deadline) -> bool:
         """Add the reply to a request to the view, unless it is stale by then. Return False if the masters refuse it."""
@@ -116,7 +116,7 @@ class ViewAccess:
             reply = self._ask(replace(request, under=delegate.note.id), reply_type, deadline, is_patient=False)
         except errors.NotFound, errors.NotADirectory:
             reply = None  # the path does not exist
-        except errors.InvalidName, errors.Overloaded:  # the latter if the delegation is being recalled
+        except errors.InvalidName, errors.Overloaded:  # `Overloaded` if the delegation is being recalled
             return False
         with self._sender.lock:
             if delegate.view.generation == generation and not self._direct_count:
@@ -135,7 +135,7 @@ def paths_of(message: Any) -> tuple[str, ...]:
     return (paths.ROOT,)
 
 
-def way_to(view: View, node: Node) -> list[tuple[int, str]] | None:
+def steps_to(view: View, node: Node) -> list[tuple[int, str]] | None:
     """Return the directories and names that lead from the view to a node, or None if it seems to be outside."""
     upward: list[tuple[int, str]] = []
     for ancestor in node.lineage():  # it starts with the node itself
