@@ -3,6 +3,5 @@
 `state` is the entry point. It keeps `records` in shared memory, in the `formats` that all releases agree on. `saved`
 copies that memory to disk when changes remain after an unmount.
 
-A *successor* is the daemon that takes over. The *base* of an open file is the committed revision to which its
-uncommitted changes apply.
+A *successor* is the daemon that takes over.
 """

@@ -39,7 +39,7 @@ BEGUN: Final = 13  # key: the operation; extra: how many daemons had started it 
 DEFERRED: Final = 24  # a call and its local reply; key: the operation; extra: its index in the write-back queue
 
 COMMIT: Final = 1 << 63  # in the key of an operation: it is a commit; other keys are the IDs of FUSE requests
-RESENT: Final = 1 << 32  # in a REPLY: this error answered a resend, so an earlier attempt may have been applied
+RESENT: Final = 1 << 32  # in a REPLY: an error for a call that was sent before, and so may have been applied
 
 _PATH_FIELDS: Final = ("path", "source", "target")
 _MATCHED_FIELDS: Final = ("offset", "size", "name", "is_same_content")  # see `_signature`
@@ -67,21 +67,21 @@ class _Operation:
     `sent` when it repeats it.
     """
 
-    __slots__ = ("_is_resent", "_journal", "_outer", "is_replayed", "key", "pending", "sent", "slots")
+    __slots__ = ("_is_resent_by_kernel", "_journal", "_outer", "is_last_replayed", "key", "pending", "sent", "slots")
 
     def __init__(self, journal: CallJournal, key: int, *, is_resent: bool) -> None:
         self._journal = journal
         self.key = key
-        self._is_resent = is_resent  # it is a FUSE request that the kernel has resent to this daemon
+        self._is_resent_by_kernel = is_resent
         self._outer: _Operation | None = None  # the operation in which this one is nested
-        self.is_replayed = False  # the last call got its reply in an earlier attempt
+        self.is_last_replayed = False  # the last call got its reply in an earlier attempt
         self.pending: list[_Call] = []  # the calls of earlier attempts that this one has not repeated yet
         self.sent: list[_Call] = []  # the calls of this attempt, whether new or repeated
         self.slots: list[int] = []  # of all its records
 
     def __enter__(self) -> int:
         self._outer = self._journal.begin(self)
-        return self._journal.count_attempt(self) if self._is_resent else 0
+        return self._journal.count_attempt(self) if self._is_resent_by_kernel else 0
 
     def __exit__(self, error_type: object, *_error: object) -> None:
         self._journal.end(self, self._outer, has_failed=error_type is not None)
@@ -91,14 +91,14 @@ class _Operation:
         for index, call in enumerate(self.pending):
             if _signature(call.message) == _signature(message):
                 self.sent.append(call)
-                self.is_replayed = call.reply is not None
+                self.is_last_replayed = call.reply is not None
                 return self.pending.pop(index)
         return None
 
     def add(self, message: m.Message, slot: int) -> _Call:
         """Add a new call whose record is in `slot`."""
         call = _Call(message, None, [slot])
-        self.is_replayed = False
+        self.is_last_replayed = False
         self.sent.append(call)
         self.slots.append(slot)
         return call
@@ -115,7 +115,7 @@ class _Operation:
 
         A replayed error does not count, because the earlier attempt went on after it.
         """
-        if not self.sent or self.is_replayed:
+        if not self.sent or self.is_last_replayed:
             return False
         return isinstance(self.sent[-1].reply, m.ErrorReply)
 
@@ -183,15 +183,15 @@ class CallJournal(Interceptor):
         """
         self._records = records
         self._local = _PerThread()
-        self._pending: defaultdict[int, list[_Call]] = defaultdict(list)  # the calls to replay, by operation
-        self._begun = {record.key: record for record in found if record.kind == BEGUN}
+        self._calls_to_replay: defaultdict[int, list[_Call]] = defaultdict(list)  # by operation; `begin` takes them
+        self._begun_records = {record.key: record for record in found if record.kind == BEGUN}
         replies = {record.key: record for record in found if record.kind == REPLY}
         for record in found:
             if record.kind == CALL:
-                self._pending[record.key].append(_recovered_call(record, replies.get(record.slot)))
+                self._calls_to_replay[record.key].append(_recovered_call(record, replies.get(record.slot)))
             elif record.kind == DEFERRED:
                 if record.extra < queue_end:
-                    self._pending[record.key].append(_recovered_deferred_call(record))
+                    self._calls_to_replay[record.key].append(_recovered_deferred_call(record))
                 else:
                     records.drop([record.slot])
 
@@ -200,7 +200,7 @@ class CallJournal(Interceptor):
     @property
     def keys(self) -> set[int]:
         """The operations that an earlier daemon left unfinished."""
-        return {*self._pending, *self._begun}
+        return {*self._calls_to_replay, *self._begun_records}
 
     def recording(self, key: int, *, is_resent: bool = False) -> AbstractContextManager[int]:
         """Record this thread's calls for the operation `key` until the block ends.
@@ -226,8 +226,8 @@ class CallJournal(Interceptor):
 
     def begin(self, operation: _Operation) -> _Operation | None:
         """Make an operation this thread's current one; return the outer one."""
-        if operation.key in self._pending:
-            operation.pending = self._pending.pop(operation.key, [])
+        if operation.key in self._calls_to_replay:
+            operation.pending = self._calls_to_replay.pop(operation.key, [])
             operation.slots = [slot for call in operation.pending for slot in call.slots]
         outer = self._local.operation
         self._local.operation = operation
@@ -235,7 +235,7 @@ class CallJournal(Interceptor):
 
     def count_attempt(self, operation: _Operation) -> int:
         """Record that one more daemon has started an operation; return how many did before."""
-        begun = self._begun.pop(operation.key, None)
+        begun = self._begun_records.pop(operation.key, None)
         count = 1 if begun is None else begun.extra + 1  # the first daemon does not record its attempt
         slot = self._records.put(BEGUN, operation.key, count)
         operation.slots = [slot, *operation.slots]
@@ -248,16 +248,16 @@ class CallJournal(Interceptor):
         is_unanswered = has_failed and self.is_unanswered
         self._local.operation = outer
         if operation.key & COMMIT and is_unanswered:
-            self._pending[operation.key] = operation.sent + operation.pending
+            self._calls_to_replay[operation.key] = operation.sent + operation.pending
         elif operation.slots:
             self._records.drop(reversed(operation.slots))  # replies first: if the daemon dies, the call is resent
 
     def forget(self, keys: Iterable[int]) -> None:
         """Drop the records of operations that will not be replayed."""
         for key in keys:
-            for call in self._pending.pop(key, ()):
+            for call in self._calls_to_replay.pop(key, ()):
                 self._records.drop(call.slots)
-            if (begun := self._begun.pop(key, None)) is not None:
+            if (begun := self._begun_records.pop(key, None)) is not None:
                 self._records.drop([begun.slot])
 
     # --- the current operation of this thread ---------------------------------------------------------------
@@ -279,16 +279,16 @@ class CallJournal(Interceptor):
     @property
     def last_status(self) -> FileStatus | None:
         """The status in the last reply of the current operation that has one."""
-        _, status = self._last_success()
+        _, status = self._last_call_with_status()
         return status
 
     @property
     def last_success(self) -> m.Message | None:
         """The call that has returned `last_status`."""
-        message, _ = self._last_success()
+        message, _ = self._last_call_with_status()
         return message
 
-    def _last_success(self) -> tuple[m.Message | None, FileStatus | None]:
+    def _last_call_with_status(self) -> tuple[m.Message | None, FileStatus | None]:
         if (operation := self._local.operation) is not None:
             for call in reversed(operation.sent):
                 if isinstance(call.reply, m.StatReply):
@@ -368,23 +368,23 @@ class CallJournal(Interceptor):
                 if operation.key & COMMIT:
                     call.message = _updated_for_retry(call.message, message)
                 # This sends the recorded `call.message` with the original call ID. The new ID in `message` is unused.
-                reply, _ = self._send(send, operation, call, deadline, is_resent=True)
+                reply, _ = self._send(send, operation, call, deadline, was_sent_before=True)
                 was_resent = True
             else:
                 reply = call.reply
                 was_resent = call.was_resent
-            has_failed_elsewhere = isinstance(reply, m.ErrorReply) and _paths(call.message) != _paths(message)
-            if not has_failed_elsewhere:
+            # An error for another path, such as the file's name before a rename, does not answer this call.
+            is_error_for_other_path = isinstance(reply, m.ErrorReply) and _paths(call.message) != _paths(message)
+            if not is_error_for_other_path:
                 return reply, was_resent
-            # The error is about another path, such as the file's name before a rename. Try the next recorded call.
         return None
 
     def _send(
-        self, send: Send, operation: _Operation, call: _Call, deadline: Deadline, *, is_resent: bool = False
+        self, send: Send, operation: _Operation, call: _Call, deadline: Deadline, *, was_sent_before: bool = False
     ) -> tuple[m.Message, bool]:
         """Send a recorded call, and record its reply."""
         reply, was_resent = send(call.message, deadline)
-        call.was_resent = (is_resent or was_resent) and isinstance(reply, m.ErrorReply)
+        call.was_resent = (was_sent_before or was_resent) and isinstance(reply, m.ErrorReply)
         extra = reply.type_code | (RESENT if call.was_resent else 0)
         slot = self._records.put(REPLY, call.slots[0], extra, m.encode(reply))
         call.reply = reply

@@ -26,7 +26,7 @@ CHANGE_KINDS: Final = (WRITTEN, CUT, WHOLE, APPENDED, SENDING)
 RUN_SIZE: Final = 64 * 1024  # spare bytes in a record, so that small sequential writes can extend it
 WASTE_MAX: Final = 4 * 1024 * 1024  # a file's records are compacted beyond this plus twice its dirty bytes
 _KEEPS_BASE: Final = b"+"  # the body of a CUT record that removed no byte of the base
-_NO_RUN: Final = -1  # as `_run_end`: the last record is not a write that can be extended
+_NO_RUN: Final = -1  # the value of `_run_end` if the last record is not a write that can be extended
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode_state: Final = msgspec.msgpack.Decoder(FileState).decode
@@ -56,14 +56,14 @@ class FileJournal:
         # The changes that no commit has taken yet
         self._change_slots: list[int] = []
         self._changes_size = 0  # the bytes in their records
-        self._has_whole = False  # one of their records is WHOLE
+        self._has_whole_record = False
         self._run_end = _NO_RUN  # the file offset at which a write can extend the last record
 
         # The commit in progress
         self._commit_slots: list[int] = []  # its changes, and then its SENDING record
         self._commit_sequence = 0  # separates its changes from later ones; 0 if there is no commit
 
-        self._answered_slots: list[int] = []  # committed appends, whose WRITE requests the kernel may still resend
+        self._kept_append_slots: list[int] = []  # of the last committed appends; see `end_commit`
 
     def resume(self, records: Iterable[Record]) -> None:
         """Continue from the records of the previous daemon."""
@@ -76,7 +76,7 @@ class FileJournal:
                 self._move_changes_to_commit(record.slot)
             else:
                 if record.kind == WHOLE:
-                    self._has_whole = True
+                    self._has_whole_record = True
                 self._change_slots.append(record.slot)
                 self._changes_size += len(record.body)
 
@@ -106,8 +106,8 @@ class FileJournal:
             self._add(WRITTEN, offset, data, room)
         self._run_end = offset + len(data)
         # Overwrites leave obsolete records behind. Tiny ones waste more in their headers than in their data.
-        has_too_many = RUN_OVERHEAD * len(self._change_slots) > 2 * changes.memory_size + WASTE_MAX
-        if has_too_many or self._changes_size > 2 * changes.written + WASTE_MAX:
+        has_too_many_records = RUN_OVERHEAD * len(self._change_slots) > 2 * changes.memory_size + WASTE_MAX
+        if has_too_many_records or self._changes_size > 2 * changes.written + WASTE_MAX:
             self.replace(changes)
 
     def truncate(self, size: int, *, keeps_base: bool = False) -> None:
@@ -133,7 +133,7 @@ class FileJournal:
         old_slots = self._change_slots
         self._change_slots = [slot]
         self._changes_size = changes.written
-        self._has_whole = True
+        self._has_whole_record = True
         self._run_end = _NO_RUN
         self._records.drop(old_slots)
 
@@ -152,7 +152,7 @@ class FileJournal:
         self._commit_slots = [*self._change_slots, sending_slot]
         self._change_slots = []
         self._changes_size = 0
-        self._has_whole = False
+        self._has_whole_record = False
 
     @property
     def commit_key(self) -> int:
@@ -163,7 +163,7 @@ class FileJournal:
         """Record that the commit failed. `changes` are its ranges merged with the later ones, or None for appends."""
         if not self._commit_sequence:
             return
-        if changes is not None and self._has_whole:
+        if changes is not None and self._has_whole_record:
             # Without the SENDING record before it, that WHOLE record would replace the failed commit's changes too.
             self.replace(changes)
             self._records.drop(self._commit_slots)
@@ -187,19 +187,19 @@ class FileJournal:
         self._commit_slots = []
         self._commit_sequence = 0
         if keeps_appends:
-            self._records.drop(self._answered_slots)
-            self._answered_slots = committed_slots
+            self._records.drop(self._kept_append_slots)
+            self._kept_append_slots = committed_slots
         else:
             self._records.drop(committed_slots)
 
     def close(self) -> None:
         """Drop all records of the file."""
         state_slots = [] if self._state_slot is None else [self._state_slot]
-        self._records.drop([*state_slots, *self._commit_slots, *self._change_slots, *self._answered_slots])
+        self._records.drop([*state_slots, *self._commit_slots, *self._change_slots, *self._kept_append_slots])
         self._state_slot = None
         self._commit_slots = []
         self._change_slots = []
-        self._answered_slots = []
+        self._kept_append_slots = []
         self._commit_sequence = 0
 
 
@@ -212,7 +212,7 @@ def recover_files(records: Records, states: Iterable[Record], changes: Iterable[
     uncommitted: defaultdict[int, list[Record]] = defaultdict(list)
     for change in sorted(changes, key=attrgetter("number")):
         state = state_by_node.get(change.key)
-        is_committed = state is None or change.number < state.extra  # see `_committed_below`
+        is_committed = state is None or change.number < state.extra  # `extra` is the journal's `_committed_below`
         if is_committed:
             records.drop([change.slot])
         else:

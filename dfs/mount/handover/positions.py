@@ -23,7 +23,7 @@ from dfs.mount.handover.state import HandoverState
 # The kind of the record of a READDIR reply. Its body has a count, the offsets, and the names joined by slashes. Its
 # `extra` is the handle that pins it, or `_UNPINNED`.
 REPLY: Final = 23
-_UNPINNED: Final = 0
+_UNPINNED: Final = 0  # no handle has this number
 
 DOTS: Final = 2  # the offset of "..", after which the entries begin; that of "." is 1
 HASHED: Final = 1 << 62  # the lowest hash
@@ -52,10 +52,10 @@ class Positions:
         self._unpinned: OrderedDict[int, bytes] = OrderedDict()  # bodies by slot, oldest first
         self._unpinned_size = 0
         for record in handover.latest(REPLY):
-            handle = record.extra
-            self._pin(handle, record.slot, bytes(record.body))
-            if handle == _UNPINNED:  # no handle has this number, so the record was pinned only to be unpinned here
-                self._unpin(handle)
+            if record.extra == _UNPINNED:
+                self._add_unpinned(record.slot, bytes(record.body))
+            else:
+                self._pin(record.extra, record.slot, bytes(record.body))
 
     def record(self, handle: int, offsets: Sequence[int], names: Sequence[bytes]) -> None:
         """Record names with their offsets. This must precede the reply that contains them."""
@@ -80,6 +80,9 @@ class Positions:
             return
         slot, body = pinned
         self._records.set_extra(slot, _UNPINNED)
+        self._add_unpinned(slot, body)
+
+    def _add_unpinned(self, slot: int, body: bytes) -> None:
         self._unpinned[slot] = body
         self._unpinned_size += len(body) + _OVERHEAD
         while self._unpinned_size > RECORDED_SIZE_MAX:

@@ -100,8 +100,8 @@ class Records:
         self._lock = threading.Lock()
         self._free: list[list[int]] = [[] for _ in range(SIZE_CLASSES)]  # slots, by size class
         self._spare: dict[int, int] = {}  # by free large slot: its bytes that are still resident
-        self._spare_size = 0  # their sum
-        self._end = 0  # of the last slot
+        self._spare_size = 0  # the sum of `_spare`
+        self._end = 0  # the offset after the last slot
         self._last_sequence = 0
         self.found = self._scan()  # the records of earlier daemons, unordered
 

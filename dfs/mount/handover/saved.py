@@ -51,7 +51,7 @@ def reports() -> list[Path]:
 
 def copies_directory() -> Path:
     """Return the directory of dfs.mount.handover.local_copies."""
-    return _base() / "copies"
+    return _unsent_directory() / "copies"
 
 
 def has_copies() -> bool:
@@ -70,10 +70,11 @@ def _find(name: str) -> list[Path]:
 
     Unlike `Path.glob`, this does not raise if the home directory is inaccessible.
     """
-    return sorted(_base() / found for found in glob.glob(f"*/{name}", root_dir=_base()))  # noqa: PTH207
+    root = _unsent_directory()
+    return sorted(root / found for found in glob.glob(f"*/{name}", root_dir=root))  # noqa: PTH207
 
 
-def _base() -> Path:
+def _unsent_directory() -> Path:
     return Path(platformdirs.user_state_dir("dfs")) / "unsent"
 
 
@@ -88,9 +89,9 @@ class SavedState:
     @classmethod
     def create(cls) -> SavedState:
         """Return a new, locked directory that only this user can read."""
-        _base().mkdir(parents=True, exist_ok=True)
+        _unsent_directory().mkdir(parents=True, exist_ok=True)
         timestamp = time.strftime("%Y%m%dT%H%M%SZ-", time.gmtime())  # so that the names sort by age
-        saved = cls(Path(tempfile.mkdtemp(prefix=timestamp, dir=_base())))
+        saved = cls(Path(tempfile.mkdtemp(prefix=timestamp, dir=_unsent_directory())))
         saved.lock()
         sync_parents(saved.directory)
         return saved
@@ -137,7 +138,7 @@ class SavedState:
         return os.access(OUTDATED, os.F_OK, dir_fd=self._fd)
 
     def set_outdated(self, *, is_outdated: bool) -> None:
-        self._mark(OUTDATED, exists=is_outdated)
+        self._set_marker(OUTDATED, exists=is_outdated)
         os.fsync(self._fd)
 
     @property
@@ -145,7 +146,7 @@ class SavedState:
         return os.access(MOUNTED, os.F_OK, dir_fd=self._fd)
 
     def set_mounted(self, *, is_mounted: bool) -> None:
-        self._mark(MOUNTED, exists=is_mounted)
+        self._set_marker(MOUNTED, exists=is_mounted)
 
     @property
     def mount_id(self) -> bytes:
@@ -166,7 +167,7 @@ class SavedState:
         with suppress(FileNotFoundError):
             os.utime(MOUNTED, ns=(now_ns, now_ns), dir_fd=self._fd)
 
-    def _mark(self, name: str, *, exists: bool) -> None:
+    def _set_marker(self, name: str, *, exists: bool) -> None:
         if exists:
             os.close(self._open(name, os.O_WRONLY | os.O_CREAT))
         else:
@@ -180,7 +181,7 @@ class SavedState:
         return os.open(name, flags, mode=0o600, dir_fd=self._fd)
 
     def write(self, task: str, memory: int) -> None:
-        """Replace the state atomically and durably; raise `OSError`."""
+        """Replace the state atomically and durably. `memory` is a descriptor of shared memory. Raise `OSError`."""
         try:
             with open(DRAFT, "wb", opener=self._open) as raw:
                 with io.BufferedWriter(gzip.GzipFile(fileobj=raw, mode="wb", compresslevel=0)) as file:
@@ -206,7 +207,7 @@ class SavedState:
             return file.readline().decode()
 
     def memory(self) -> int:
-        """Return a shared memory with the records; raise `StorageCorrupt` or `OSError`."""
+        """Load the records into a new shared memory, and return its descriptor; raise `StorageCorrupt` or `OSError`."""
         with self._reading() as file:
             file.readline()  # the task
             return load_memory(file)

@@ -69,8 +69,9 @@ _decode_delegation: Final = msgspec.msgpack.Decoder(DelegationNote).decode
 class HandoverState:
     """Typed access to the records of one mount. Thread-safe.
 
-    The *recovered* records are those that earlier daemons have left. They are read during startup. Most methods that
-    return them also forget them, so a second call returns nothing.
+    The *recovered* records are those that earlier daemons have left. They are read during startup. A method that
+    returns them also forgets them, so a second call returns nothing. The exceptions are `lock_owners` and
+    `deferred_unlocks`, each of which two modules read.
     """
 
     def __init__(self, fd: int | None = None, *, is_outdated: bool = False, is_unmounted: bool = False) -> None:
@@ -89,22 +90,23 @@ class HandoverState:
 
         found = sorted(self.records.found, key=attrgetter("number"))
         self.records.found = []
-        self._found: defaultdict[int, list[Record]] = defaultdict(list)  # by kind, oldest first
+        self._recovered: defaultdict[int, list[Record]] = defaultdict(list)  # by kind, oldest first
         for record in found:
-            self._found[record.kind].append(record)
+            self._recovered[record.kind].append(record)
 
-        queue_end = max((record.extra for record in self._found[QUEUE_END]), default=0)
+        queue_end = max((record.extra for record in self._recovered[QUEUE_END]), default=0)
         self.calls = CallJournal(self.records, found, queue_end)
-        self.appended = {record.extra for record in self._found[APPENDED]}  # IDs of WRITEs that must not be repeated
+        # The IDs of the WRITE requests whose data an earlier daemon has appended. The kernel may resend them.
+        self.appended = {record.extra for record in self._recovered[APPENDED]}
         self._lock_holder = b""
-        self._lock_holder_slot = self._found[LOCKS][-1].slot if self._found[LOCKS] else None
+        self._lock_holder_slot = self._recovered[LOCKS][-1].slot if self._recovered[LOCKS] else None
         self._owed_unlocks_slot: int | None = None
         self._mount_slot: int | None = None
 
     def latest(self, kind: int) -> Iterator[Record]:
         """Take the recovered records of a kind: the newest of each key. Drop older ones that a crash has left."""
         newest: dict[int, Record] = {}
-        for record in self._found.pop(kind, ()):
+        for record in self._recovered.pop(kind, ()):
             if (older := newest.pop(record.key, None)) is not None:
                 self.records.drop([older.slot])
             newest[record.key] = record
@@ -132,7 +134,6 @@ class HandoverState:
         return _decode_mount(record.body)
 
     def save_mount_info(self, info: MountNote) -> None:
-        """Record the mount's description."""
         self._mount_slot = self.replace(self._mount_slot, MOUNT, _NO_KEY, info)
 
     def device_number(self, current: str) -> str:
@@ -175,7 +176,7 @@ class HandoverState:
 
     def lock_owners(self) -> Iterator[tuple[Record, LockOwnerNote]]:
         """Yield the lock owners of each handle."""
-        return ((record, _decode_lock_owner(record.body)) for record in self._found[LOCK_OWNER])
+        return ((record, _decode_lock_owner(record.body)) for record in self._recovered[LOCK_OWNER])
 
     def save_lock_owner(self, handle: int, owner: LockOwnerNote) -> int:
         """Record that an owner locks through a handle."""
@@ -186,15 +187,14 @@ class HandoverState:
         return ((record, _decode_held_locks(record.body)) for record in self.latest(HELD_LOCKS))
 
     def save_held_locks(self, number: int, note: HeldLocksNote, before: int | None) -> int:
-        """Record the locks on a file."""
+        """Record the locks on one file that are not delegated."""
         return self.replace(before, HELD_LOCKS, number, note)
 
     def deferred_unlocks(self) -> Iterator[tuple[Record, FileLock]]:
         """Yield the unlocks that wait for a commit."""
-        return ((record, _decode_file_lock(record.body)) for record in self._found[DEFERRED_UNLOCK])
+        return ((record, _decode_file_lock(record.body)) for record in self._recovered[DEFERRED_UNLOCK])
 
     def save_deferred_unlock(self, node: int, lock: FileLock, before: int | None) -> int:
-        """Record an unlock that waits for a commit."""
         return self.replace(before, DEFERRED_UNLOCK, node, lock)
 
     def owed_unlocks(self) -> list[FileLock]:
@@ -214,7 +214,6 @@ class HandoverState:
         return ((record.slot, _decode_delegation(record.body)) for record in self.latest(DELEGATION))
 
     def save_delegation(self, note: DelegationNote, before: int | None) -> int:
-        """Record a lock delegation."""
         return self.replace(before, DELEGATION, note.delegation.number, note)
 
     # --- nodes and names --------------------------------------------------------------------------------------
@@ -232,10 +231,9 @@ class HandoverState:
 
     def absent(self) -> Iterator[tuple[Record, str]]:
         """Yield the long-lived negative dentries."""
-        return ((record, _name_in(record)) for record in self._found.pop(ABSENT, ()))
+        return ((record, _name_in(record)) for record in self._recovered.pop(ABSENT, ()))
 
     def save_absent(self, directory: int, name: str) -> int:
-        """Record a long-lived negative dentry."""
         return self.records.put(ABSENT, directory, body=name.encode("utf-8", "surrogateescape"))
 
     # --- requests that failed with ESTALE ---------------------------------------------------------------------
@@ -253,7 +251,6 @@ class HandoverState:
         return ((record, _name_in(record)) for record in self.latest(STALE_PATH))
 
     def save_stale_path(self, thread: int, node: int, name: str) -> int:
-        """Record that a request is refused because of a stale path."""
         return self.records.put(STALE_PATH, thread, node, name.encode("utf-8", "surrogateescape"))
 
     # --- open files -------------------------------------------------------------------------------------------
@@ -282,7 +279,7 @@ class HandoverState:
         states = self.latest(STATE)
         changes: list[Record] = []
         for kind in CHANGE_KINDS:
-            changes += self._found.pop(kind, ())
+            changes += self._recovered.pop(kind, ())
         return recover_files(self.records, states, changes)
 
 

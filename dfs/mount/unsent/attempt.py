@@ -4,8 +4,7 @@ It runs in a process of its own, as a daemon without a FUSE device. The daemon t
 crash, and closes the file system, which commits what it can. The rest stays in the handover state for the next attempt.
 
 That state is in shared memory, and `saved` is its copy on disk, which an attempt does not update. Before it sends
-anything, the attempt therefore marks the copy as *outdated*: some of its changes may be stored already. A process that
-loads such a copy after a crash of the machine takes care not to apply them twice.
+anything, the attempt therefore marks the copy as *outdated*: some of its changes may be stored already.
 
 A *hosted* mount has served the pods of a Kubernetes volume. If a pod has since started on another mount, the changes
 must not overwrite its work, and go to the trash instead (dfs.mount.succession).
@@ -85,7 +84,7 @@ def _send_changes(task: Task, client: MountClient, handover: HandoverState, pods
         handover=handover,
         pods=pods,
     )
-    has_pod_started_elsewhere = pods.last_start_ns() != 0
+    has_pod_started_elsewhere = pods.last_start_ns() != 0  # a start on this mount gives 0
     if has_pod_started_elsewhere:
         # That pod may have taken over a file lock of this mount. When the mount releases such a lost lock, it discards
         # the data that was written under it. Committing first moves that data to the trash, where it can be recovered.

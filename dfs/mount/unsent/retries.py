@@ -62,7 +62,7 @@ class _Shutdown:
             self._deadline_s = time.monotonic() + STOP_S
 
     def poll(self, timeout_s: float) -> None:
-        """Wait for a stop signal."""
+        """Wait up to `timeout_s` for a stop signal, and request the shutdown if one arrives."""
         if signal.sigtimedwait(STOP_SIGNALS, timeout_s) is not None:
             self.request()
 
@@ -77,8 +77,8 @@ class _DiskCopy:
     def __init__(self, saved: SavedState | None) -> None:
         self.saved = saved
         self._is_written = saved is not None and saved.has_state
-        # The mark was there at the start: an earlier process died during an attempt, and its memory is gone. Not even
-        # the state in memory knows what that attempt has stored, so `write` keeps the mark, and each attempt gets it.
+        # If the mark is already there, an earlier process has died during an attempt. The state in memory was loaded
+        # from this copy, and does not know what that attempt has stored either. `write` then keeps the mark.
         self.was_loaded_outdated = saved is not None and saved.is_outdated
 
     def write(self, task: Task, memory: int) -> None:
