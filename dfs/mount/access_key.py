@@ -97,7 +97,7 @@ class OwnerMap:
         if key.owner is not None and local_uid != 0:
             _, owner_gid = key.owner
             groups = key.grants.groups - {owner_gid}
-        local_groups = set(os.getgroups()) - {local_gid}
+        local_groups = set(os.getgroups()) - {local_gid}  # the kernel grants the permissions of these without a mapping
         return cls(local=(local_uid, local_gid), owner=key.owner, groups=groups, mapped_groups=groups - local_groups)
 
     def shown(self, status: FileStatus) -> tuple[int, int]:

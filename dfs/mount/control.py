@@ -79,8 +79,8 @@ def unmount(
         device.detach(mount_point)
         return
     _wait_until_stored(mount_point)
-    if warn is not None:
-        _warn_of_abandoned_changes(mount_point, warn)
+    if warn is not None and (abandoned := _read_text(mount_point, device.ABANDONED)):
+        warn(f"some failed writes were not applied, such as to {abandoned}. Check the log of the mount and the trash")
     deadline_s = time.monotonic() + wait_s
     while error_number := device.try_unmount(mount_point):
         if error_number != errno.EBUSY:
@@ -131,7 +131,6 @@ def _why_not_aborted(error_number: int) -> str:
 
 
 def _require_mount(mount_point: Path) -> None:
-    """Raise `InvalidArgument` unless the path is a dfs mount point."""
     if not device.is_mounted(mount_point):
         raise InvalidArgument(f"{str(mount_point)!r} is not a dfs mount point; `dfs mount` lists them")
 
@@ -174,12 +173,11 @@ def _wait_until_stored(mount_point: Path) -> None:
     except OSError as error:
         if error.errno not in _CANNOT_ASK:  # a mount whose daemon cannot be asked must still be unmountable
             raise LocalFileError(
-                f"{str(mount_point)!r} is still mounted: {_failure_text(mount_point, error)}"
+                f"{str(mount_point)!r} is still mounted: {_why_not_stored(mount_point, error)}"
             ) from None
 
 
-def _failure_text(mount_point: Path, error: OSError) -> str:
-    """Explain why the daemon could not commit its dirty data."""
+def _why_not_stored(mount_point: Path, error: OSError) -> str:
     unstored = _read_text(mount_point, device.UNSTORED)
     if unstored == "" and error.errno == errno.EIO:  # the commit has failed, but has left nothing to retry
         return "some of its changes were rejected. Check the log of the mount and the trash, then try again"
@@ -189,11 +187,6 @@ def _failure_text(mount_point: Path, error: OSError) -> str:
         " Remove the cause and try again. If the local disk can hold the data, you can instead save it there and"
         " have it sent in the background with: dfs umount --force"
     )
-
-
-def _warn_of_abandoned_changes(mount_point: Path, warn: Callable[[str], None]) -> None:
-    if abandoned := _read_text(mount_point, device.ABANDONED):
-        warn(f"some failed writes were not applied, such as to {abandoned}. Check the log of the mount and the trash")
 
 
 def _read_text(mount_point: Path, name: str) -> str | None:

@@ -36,13 +36,7 @@ from dfs.errors import (
 )
 from dfs.mount import earlier_mounts
 from dfs.mount.access_key import pinned
-from dfs.mount.device import (
-    ROOT,
-    UNSTORED,
-    detach,
-    is_mounted,
-    mounted_at,
-)
+from dfs.mount.device import ROOT, UNSTORED, detach, is_mounted, mounted_at
 from dfs.mount.handover.saved import copies_directory
 from dfs.mount.lifecycle import Hooks, run_daemon
 from dfs.mount.remote.client import MountClient
@@ -105,7 +99,7 @@ def _is_dead(mount_point: Path) -> bool:
     return False
 
 
-def _check_hidden_files(task: Task) -> None:
+def _require_needed_files_outside(task: Task) -> None:
     """Refuse a mount point that contains files which a daemon reads after mounting: it would deadlock on itself."""
     # With the option `wait` (`is_patient`), the changes of earlier mounts are read only after mounting.
     saved_changes = copies_directory().parent if task.options.is_patient else None
@@ -136,7 +130,7 @@ def serve(
     - `waiting`: with that option, the daemon calls it once if the cluster does not respond.
     - `warn`: it gets a message for each earlier mount whose changes are not stored.
     """
-    _check_hidden_files(task)
+    _require_needed_files_outside(task)
     configure("mount", str(task.mount_point), "info", task.log_file)
     if task.access.secret_file is not None:  # the working directory changes; the path of a key file is absolute
         access = replace(task.access, secret_file=task.access.secret_file.absolute())

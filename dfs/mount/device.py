@@ -24,7 +24,7 @@ from dfs.system import presence
 from dfs.system.mounts import call_mount, parse_mountinfo, read_mounts
 
 DEVICE: Final = Path("/dev/fuse")
-FILE_SYSTEM_TYPE: Final = "fuse.dfs"  # the file system type in /proc/mounts
+FILE_SYSTEM_TYPE: Final = "fuse.dfs"  # as in /proc/mounts
 HELPER: Final = "fusermount3"
 HELPER_TIMEOUT_S: Final = 20.0
 APPARMOR: Final = Path("/etc/apparmor.d/fusermount3")  # the profile of Ubuntu 25.04 and later
@@ -249,10 +249,10 @@ def detach(mount_point: Path) -> None:
         raise call_error(error_number, "unmount", mount_point)
 
 
-def detach_own(mount_point: Path, fd: int, device: str) -> None:
-    """Detach the file system that `fd` serves, whose number is `device`, unless another one has taken its place."""
+def detach_own(mount_point: Path, fd: int, device_number: str) -> None:
+    """Detach the file system that `fd` serves, unless another one has taken its place."""
     # The number alone is no proof, because the kernel reuses it once the file system has ended.
-    if device_at(mount_point) == device and is_connected(fd):
+    if device_at(mount_point) == device_number and is_connected(fd):
         detach(mount_point)
 
 

@@ -55,14 +55,14 @@ class MountGrants:
         self._handover = handover
         self.has_key = info.owners is not None
         self._key: KeyRecord | None = None
-        self._asked_s = 0.0  # when `_key` was requested
+        self._key_requested_s = 0.0
         self._lock = threading.Lock()
-        self._is_due = Event()  # wakes the background thread
+        self._wakeup = Event()  # for the background thread
         self._is_closed = False
         self._on_change: Callable[[], None] = lambda: None
-        self._use(info)
+        self._apply_info(info)
 
-    def _use(self, info: MountNote) -> None:
+    def _apply_info(self, info: MountNote) -> None:
         """Take the owners and the grants from the description of the mount."""
         # No grants are recorded for a mount with the cluster secret, or for one that release 0.7.0 has started.
         default_rights = ~KeyRights.WRITE if info.is_append_only else _ALL_RIGHTS
@@ -70,7 +70,7 @@ class MountGrants:
         self._info = info
         self.owners = info.owners or OwnerMap()
         self._grants = Grants(grants, shows_ancestors=False)
-        self._lists_all = bool(self._grants.least_rights() & KeyRights.LIST)
+        self._all_grants_may_list = bool(self._grants.least_rights() & KeyRights.LIST)
 
     def has(self, node: Node, right: KeyRights) -> bool:
         """Return whether the key has `right` and the list right on a node, judging by its cached names."""
@@ -79,8 +79,8 @@ class MountGrants:
         grants = self._grants
         path = node.cached_path()
         # A node that was opened by a file handle has no path. Assume the rights that the key has anywhere.
-        held = grants.rights_at(path) if path else grants.rights
-        if held & _LIST and held & int(right) == right:
+        granted = grants.rights_at(path) if path else grants.rights
+        if granted & _LIST and granted & int(right) == right:
             return True
         return any(self.has(parent, right) for parent, _ in node.aliases)  # the directories of its other hard links
 
@@ -96,23 +96,23 @@ class MountGrants:
 
         The masters would create a file there, but refuse the write, which names it by inode. It would stay empty.
         """
-        if not self._lists_all and self._is_unlisted(directory, name):
+        if not self._all_grants_may_list and self._is_unlisted(directory, name):
             self.refresh()
             if self._is_unlisted(directory, name):
                 raise AccessDenied(f"a mount needs the list right on {directory.shown_path!r}")
 
     def _is_unlisted(self, directory: Node, name: str) -> bool:
-        """Return whether `require_listed` must refuse a name. It passes one that leads to another grant."""
+        """Return whether `require_listed` must refuse a name. A name that leads to another grant is allowed."""
         grants = self._grants
         path = directory.cached_path()
-        held = grants.rights_at(path) if path else 0
-        if not held or held & _LIST:
+        granted = grants.rights_at(path) if path else 0
+        if not granted or granted & _LIST:
             return False
         return not grants.below(join(path, name))
 
     def refresh(self) -> None:
         """Fetch the key, if the mount has one."""
-        asked_s = time.monotonic()
+        requested_s = time.monotonic()
         if not self.has_key:
             return
         key = self._client.keys.own()
@@ -120,18 +120,18 @@ class MountGrants:
             return
         info = with_key(self._info, self._client, key)
         with self._lock:
-            if asked_s < self._asked_s or self._is_closed:  # a concurrent call may have stored a later key
+            if requested_s < self._key_requested_s or self._is_closed:  # a concurrent call may have stored a later key
                 return
             if info != self._info:
                 self._handover.save_mount_info(info)
-                self._use(info)
+                self._apply_info(info)
                 self._on_change()
             self._key = key  # last, or a concurrent call could return above before `on_change` has run
-            self._asked_s = asked_s
+            self._key_requested_s = requested_s
 
     def expire(self) -> None:
         """Fetch the key in the background."""
-        self._is_due.set()
+        self._wakeup.set()
 
     def start(self, on_change: Callable[[], None], *, has_feed: bool) -> None:
         """Start the background thread. `on_change` must make the kernel fetch all owners again."""
@@ -142,15 +142,15 @@ class MountGrants:
     def close(self) -> None:
         with self._lock:
             self._is_closed = True
-        self._is_due.set()
+        self._wakeup.set()
 
     def _run(self, has_feed: bool) -> None:
         """Fetch the key after each `expire`. Poll for it after a failure, and if there is no change feed."""
         normal_pause_s = None if has_feed else POLL_S
         pause_s = normal_pause_s
         while True:
-            self._is_due.wait(pause_s)
-            self._is_due.clear()
+            self._wakeup.wait(pause_s)
+            self._wakeup.clear()
             if self._is_closed:
                 return
             try:

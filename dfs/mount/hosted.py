@@ -97,7 +97,7 @@ def take_over(task: Task, hosted: HostedMount) -> int:
     if hosted.is_released:
         return 0
     if not _can_continue(held):
-        return _send_rest(task, held, saved)
+        return _end_mount_and_send(task, held, saved)
     saved.clear()  # removes only the copy, which must never be sent, because the next daemon continues from the memory
     return _supervise(task, held, saved)
 
@@ -128,7 +128,7 @@ def _take_supervisor_lock(saved: SavedState) -> None:
 
 def _prepare(client: MountClient, _task: Task) -> None:
     client.cluster_status()  # fails if the cluster cannot be used
-    warnings = earlier_mounts.retry()  # the call wakes all their senders; the warnings are about what then remains
+    warnings = earlier_mounts.retry()  # about the changes of earlier mounts that a retry has not stored
     if any(warnings):
         log.warning("mount_earlier_changes_remain", directory=copies_directory().parent)
 
@@ -150,7 +150,7 @@ def _supervise(task: Task, held: Held, saved: SavedState, mounted: Callable[[], 
         saved.write(task.to_text_without_descriptors(), held.memory)
         log.info("mount_handed_over", folder=task.mount_point)
         return 0
-    return _send_rest(task, held, saved)
+    return _end_mount_and_send(task, held, saved)
 
 
 def _pods(task: Task, saved: SavedState, client: MountClient) -> Pods:
@@ -160,10 +160,7 @@ def _pods(task: Task, saved: SavedState, client: MountClient) -> Pods:
     """
 
     def has_left(written_ns: int) -> bool:
-        """Return whether a pod has left since a change was written.
-
-        If so, the changes that are not applied are from now on listed in a file in `saved`, for the administrator.
-        """
+        """Return whether a pod has left since a change was written. If so, start to report unapplied changes."""
         has_left_since = written_ns < saved.departure_ns
         if has_left_since:  # the writer may no longer be there to get an error
             start_report(saved, task)
@@ -172,7 +169,7 @@ def _pods(task: Task, saved: SavedState, client: MountClient) -> Pods:
     return Pods(has_left=has_left, last_start_ns=partial(succession.last_start_ns, client, task, saved))
 
 
-def _send_rest(task: Task, held: Held, saved: SavedState) -> int:
+def _end_mount_and_send(task: Task, held: Held, saved: SavedState) -> int:
     """End the mount, and send the changes that it still has."""
     os.close(held.device)  # programs that still use the mount get an error once the other processes close it too
     return keep_sending(task, held, saved)

@@ -24,13 +24,7 @@ from typing import Final, NamedTuple, NoReturn
 from dfs.mount.access_key import options_for, unshared
 from dfs.mount.commit.services import NO_PODS, Pods
 from dfs.mount.control import UNMOUNT_WAIT_S
-from dfs.mount.device import (
-    change_flags,
-    detach,
-    detach_own,
-    device_at,
-    mount,
-)
+from dfs.mount.device import change_flags, detach, detach_own, device_at, mount
 from dfs.mount.filesystem import Filesystem
 from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.inode_sizes import InodeSizes
@@ -119,7 +113,7 @@ class _Daemon:
         # error for a missing file. After the unmount, it may fail sooner again.
         self._client.core.masters.fails_early = False
         try:
-            server.start(is_successor=not self._held.is_first, held=connection.early_requests)
+            server.start(is_successor=not self._held.is_first, early_requests=connection.early_requests)
             if self._held.is_first:
                 self._hooks.ready()
             if self._held.is_ending:  # the supervisor got a stop signal before it started this daemon
@@ -132,7 +126,7 @@ class _Daemon:
             self._unmount(server, connection, device_number)
 
         self._client.core.masters.fails_early = True
-        _close(filesystem, is_supervised=self._is_supervised())
+        _close_filesystem(filesystem, is_supervised=self._is_supervised())
         log.info("unmounted", folder=mount_point)
         # The device is not closed, because other threads still use its descriptor number.
 
@@ -253,7 +247,7 @@ def _exit_without_unmounting(filesystem: Filesystem) -> NoReturn:
     os._exit(UNSENT_STATUS)  # never 0, because programs can write until this moment
 
 
-def _close(filesystem: Filesystem, *, is_supervised: bool) -> None:
+def _close_filesystem(filesystem: Filesystem, *, is_supervised: bool) -> None:
     """Store the remaining changes. If that fails or takes long, exit and leave them to the supervisor.
 
     Without a supervisor, wait for as long as it takes, and log what is lost.

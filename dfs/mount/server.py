@@ -3,8 +3,9 @@
 Every request gets a reply, even after a bug, because a process that waits for one cannot be killed. A process that is
 killed while it waits gets its reply immediately, from the main thread (`dfs.mount.waiting_requests`).
 
-One thread at a time reads from the kernel, and handles the request itself (`dfs.mount.fuse.threads`). Between its
-`pause_reading` and `resume_reading`, another may take over, so slow requests delay neither others nor INTERRUPT.
+One thread at a time reads from the kernel, and handles the request itself (`dfs.mount.fuse.threads`). After it calls
+`pause_reading`, and until it calls `resume_reading`, another thread may become the reader. A slow request therefore
+delays neither other requests nor INTERRUPT.
 
 After a restart of the daemon, the kernel *resends* the requests that have no reply. The earlier daemon may have
 executed them, so each request that changes something runs with a journal of its calls to the masters.
@@ -50,7 +51,7 @@ PAUSED_THREADS_MAX: Final = 16  # that delay such a reply at a time; further ref
 _ASYNCHRONOUS: Final = frozenset({opcodes.RELEASE, opcodes.RELEASEDIR})
 _ENDED: Final = (errno.ENODEV, errno.ECONNABORTED, errno.EBADF)  # the file system is unmounted
 _TRANSIENT: Final = (errno.EINTR, errno.EAGAIN, errno.ENOENT)
-_PLAIN: Final = frozenset(  # the fast path: frequent requests that need no call journal unless they are resent
+_UNJOURNALED: Final = frozenset(  # the fast path: frequent requests that need no call journal unless they are resent
     {k.Lookup, k.GetAttributes, k.Open, k.Read, k.Write, k.Flush, k.Release}
     | {k.OpenDirectory, k.ReadDirectory, k.ReleaseDirectory}
 )
@@ -58,7 +59,7 @@ _PLAIN: Final = frozenset(  # the fast path: frequent requests that need no call
 log = get_logger(__name__)
 
 
-def begin(fd: int, more: k.Feature = k.LOCKS) -> k.Feature:
+def begin(fd: int, optional_features: k.Feature = k.LOCKS) -> k.Feature:
     """Handle the INIT request, and return the negotiated features."""
     data = bytearray(k.REQUEST_SIZE_MAX)
     size = os.readv(fd, [data])
@@ -66,7 +67,7 @@ def begin(fd: int, more: k.Feature = k.LOCKS) -> k.Feature:
     if not isinstance(body, k.Init):
         raise ProtocolError("the kernel's first FUSE request is not INIT")
     try:
-        features, answer = k.negotiate(body, more)
+        features, answer = k.negotiate(body, optional_features)
     except DfsError:
         os.writev(fd, k.failure(header.unique, errno.EPROTO))
         raise
@@ -108,13 +109,13 @@ class Server:
         self._waiting = WaitingRequests(filesystem.waits, self._send)
         self._current = filesystem.waits.current  # tells a wait for an outage which request its thread handles
         self._has_ended = Event()
-        self._tick = Event()  # wakes `run` early
-        self._held: deque[bytes] = deque()  # requests that were read before the cluster was reached; see `startup`
+        self._wakeup = Event()  # ends the wait in `run`
+        self._early_requests: deque[bytes] = deque()  # read before the cluster responded (dfs.mount.startup)
         self._refusal_pauses = threading.Semaphore(PAUSED_THREADS_MAX)
 
-    def start(self, *, is_successor: bool = False, held: Iterable[bytes] = ()) -> None:
-        """Start serving, first the `held` requests. A successor has the kernel resend the unanswered requests."""
-        self._held.extend(held)
+    def start(self, *, is_successor: bool = False, early_requests: Iterable[bytes] = ()) -> None:
+        """Start serving, first the `early_requests`. A successor has the kernel resend the unanswered requests."""
+        self._early_requests.extend(early_requests)
         if is_successor:
             notify(self._fd, k.resend())  # before any thread reads a request, which would then arrive twice
         self._threads.start()
@@ -123,8 +124,8 @@ class Server:
         """Do the periodic work until the unmount, or for at most `wait_s`. Return whether the mount has ended."""
         until_s = time.monotonic() + wait_s
         while not self._has_ended.is_set() and time.monotonic() < until_s:
-            self._tick.wait(WATCH_S if self._waiting.interrupted else TICK_S)
-            self._tick.clear()
+            self._wakeup.wait(WATCH_S if self._waiting.interrupted else TICK_S)
+            self._wakeup.clear()
             try:
                 self._waiting.reply_to_interrupted()
                 self._waiting.reply_to_unmounting()
@@ -142,7 +143,7 @@ class Server:
         words = view.cast("I")
         while self._threads.wait_for_turn():
             try:
-                size = self._take_held(view) if self._held else os.readv(self._fd, [buffer])
+                size = self._take_early_request(view) if self._early_requests else os.readv(self._fd, [buffer])
             except OSError as error:
                 if error.errno in _TRANSIENT:
                     continue
@@ -151,7 +152,7 @@ class Server:
                 self._threads.end()
                 self._waiting.callers.clear()
                 self._has_ended.set()
-                self._tick.set()
+                self._wakeup.set()
                 return
             opcode = words[k.OPCODE_WORD]
             uid = words[k.UID_WORD]
@@ -164,9 +165,9 @@ class Server:
             else:
                 self._enqueue(uid, view[:size])
 
-    def _take_held(self, buffer: memoryview) -> int:
-        """Copy the next held request into `buffer`, and return its size."""
-        data = self._held.popleft()
+    def _take_early_request(self, buffer: memoryview) -> int:
+        """Copy the next early request into `buffer`, and return its size."""
+        data = self._early_requests.popleft()
         buffer[: len(data)] = data
         return len(data)
 
@@ -196,21 +197,21 @@ class Server:
         try:
             header, body = k.parse(data)
             is_resent = header.unique >= k.RESENT
-            if type(body) in _PLAIN and not is_resent:
+            if type(body) in _UNJOURNALED and not is_resent:
                 self._dispatch(header, body)
             elif isinstance(body, k.Forget):
                 self._filesystem.forget(body)
             elif isinstance(body, k.Interrupt):
                 self._filesystem.interrupt(body.unique)
                 self._waiting.interrupted[body.unique] = time.monotonic()
-                self._tick.set()
+                self._wakeup.set()
             elif _is_abort(body):
-                self._abort_for(header)
+                self._handle_abort(header)
             elif is_resent:
                 with self._filesystem.recording(header, body) as crash_count:
                     self._handle_resent(header, body, crash_count)
             elif isinstance(body, k.GetXattr) and body.name == RESTART:
-                self._restart_for(header)
+                self._handle_restart(header)
             else:
                 with self._filesystem.recording(header, body):
                     self._dispatch(header, body)
@@ -225,7 +226,7 @@ class Server:
     def _handle_resent(self, header: k.Header, body: k.Body, crash_count: int) -> None:
         """Handle a resent request, which an earlier daemon may have executed."""
         self._waiting.interrupted[header.unique] = time.monotonic()  # that daemon may have received its INTERRUPT
-        if isinstance(body, k.GetXattr) and body.name == RESTART:  # this request has caused the restart, now complete
+        if isinstance(body, k.GetXattr) and body.name == RESTART:  # it has caused the start of this daemon
             self._send(k.reply(header.unique, f"{__version__} {os.getpid()}".encode()))
         elif crash_count >= CRASHES_MAX:
             log.error("mount_request_refused", request=type(body).__name__, reason=f"{crash_count} daemons crashed")
@@ -234,7 +235,7 @@ class Server:
             self._filesystem.prepare_resent(header)
             self._dispatch(header, body)
 
-    def _restart_for(self, header: k.Header) -> None:
+    def _handle_restart(self, header: k.Header) -> None:
         """Trigger a restart, after which the next daemon replies; or reply with the reason why that is impossible."""
         if not may_control_mount(header):
             self._send(k.failure(header.unique, errno.EPERM))
@@ -246,7 +247,7 @@ class Server:
             except OSError as error:
                 self._send(k.failure(header.unique, error.errno or errno.EIO))
 
-    def _abort_for(self, header: k.Header) -> None:
+    def _handle_abort(self, header: k.Header) -> None:
         """Fail all requests, and end as after an unmount.
 
         If there are unsent changes, the supervisor replies after saving them. If this daemon stores them instead, the
@@ -263,7 +264,7 @@ class Server:
         else:
             self._send(k.reply(header.unique))
         self._has_ended.set()
-        self._tick.set()
+        self._wakeup.set()
 
     def _dispatch(self, header: k.Header, body: k.Body) -> None:
         """Run the handler of a request, and reply with its result or its error."""
@@ -280,8 +281,9 @@ class Server:
         try:
             if self._is_aborted:  # checked after the entry in `callers`, so that a concurrent abort cannot miss it
                 raise OSError(errno.ENOTCONN, "the mount was aborted")
-            stopped_until_s = waiting.stopping_shells.get(header.pid)
-            if stopped_until_s and time.monotonic() < stopped_until_s and changes_nothing(body):
+            # After Ctrl-C, a shell may make further calls before it acts on the signal. They must not wait either.
+            fails_until_s = waiting.stopping_shells.get(header.pid)
+            if fails_until_s and time.monotonic() < fails_until_s and changes_nothing(body):
                 raise OSError(errno.EIO, "the shell was interrupted")  # not EINTR, after which it could repeat the call
             answer = handler(header, body)
         except (DfsError, OSError) as error:

@@ -38,12 +38,8 @@ class _Request:
     deadline_s: float
     interrupt: bytes = b""  # the INTERRUPT request, once its process has received a signal
 
-    def is_abandoned(self) -> bool:
-        """Return whether a signal ends the wait. See dfs.mount.interrupts.
-
-        A fatal signal always does. Ctrl-C does only for a request that changes nothing, and only in programs that are
-        known not to ignore the error.
-        """
+    def is_ended_by_signal(self) -> bool:
+        """Return whether a fatal signal, Ctrl-C or a hangup ends the wait. dfs.mount.interrupts has the rules."""
         if not self.interrupt:
             return False
         thread = self.header.pid
@@ -113,18 +109,18 @@ class HeldRequests:
 
     def _fail_due_requests(self) -> None:
         for unique, request in tuple(self._requests.items()):
-            if error_number := self._failure(request):
+            if error_number := self._due_error(request):
                 del self._requests[unique]
                 with suppress(FileNotFoundError):  # the mount has ended
                     os.writev(self._fd, k.failure(unique, error_number))
 
-    def _failure(self, request: _Request) -> int:
+    def _due_error(self, request: _Request) -> int:
         """Return the errno with which a request fails now, or 0 if it keeps waiting."""
         if self._is_aborted:
             return errno.ENOTCONN
         if isinstance(request.body, k.GetXattr) and request.body.name in (ABANDONED, ABORT, STORED, UNSTORED):
             return errno.ENODATA  # a query of `dfs umount`, which need not wait because nothing was written yet
-        if request.is_abandoned():
+        if request.is_ended_by_signal():
             return errno.EINTR
         if time.monotonic() >= request.deadline_s:
             return errno.ETIMEDOUT

@@ -22,7 +22,7 @@ GONE: Final = (errors.Conflict, errors.NotFound, errors.IsADirectory, errors.Not
 # The errors for data that the chunk servers cannot take, although the masters answer:
 NOT_STORED: Final = (errors.NotEnoughServers, errors.ChainBroken, errors.DiskFull)
 
-type Revision = tuple[int, int]  # revision and size, because record appends grow a file within one revision
+type Revision = tuple[int, int]  # the revision number, and the size, which record appends grow within one revision
 NO_REVISION: Final[Revision] = (0, 0)
 DIRTY_REVISION: Final[Revision] = (-1, 0)  # content that exists only on this mount
 SET_BACK_MIN_US: Final = 1_000_000  # see `is_set_back`; a reset moves the cluster time back by several seconds at least
@@ -83,7 +83,7 @@ def attributes_of(status: FileStatus, inode: int, atime_ns: int | None = None) -
         atime_ns = mtime_ns
     device = 0
     if status.xattrs:
-        device = _device(dict(status.xattrs).get(DEVICE_XATTR, b""))
+        device = _parse_device(dict(status.xattrs).get(DEVICE_XATTR, b""))
     fields = (
         inode,
         size,
@@ -100,7 +100,7 @@ def attributes_of(status: FileStatus, inode: int, atime_ns: int | None = None) -
     return tuple.__new__(Attributes, fields)  # faster than the generated constructor
 
 
-def _device(name: bytes) -> int:
+def _parse_device(text: bytes) -> int:
     """Parse "major:minor" into a device number; return 0 for anything else."""
-    major, _, minor = name.partition(b":")
+    major, _, minor = text.partition(b":")
     return os.makedev(int(major), int(minor)) if major.isdigit() and minor.isdigit() else 0

@@ -5,7 +5,7 @@ first daemon mounts, and sends the descriptor of /dev/fuse back over a socket. L
 
 A stop signal is passed on to the daemon, which unmounts. `RESTART_SIGNAL` starts an upgrade. The supervisor first makes
 a trial run of the installed version of dfs, and then kills the daemon. If the trial run has succeeded, it executes that
-version in its own place, keeping its PID and its descriptors.
+version in its own place, keeping its PID and its descriptors. Otherwise it starts a daemon of the running version.
 """
 
 import errno
@@ -33,7 +33,7 @@ UPTIME_MIN_S: Final = 0.5  # a daemon that is killed after running this long res
 BACKOFF_STEP_S: Final = 0.1  # each further crash adds this to the backoff
 BACKOFF_MAX_S: Final = 1.0  # the longest backoff before a restart
 THREAD_EXIT_WAIT_S: Final = 1  # how long to wait for all threads of a dead daemon to exit
-REAP_POLLS_PER_S: Final = 100  # meanwhile
+REAP_POLLS_PER_S: Final = 100  # during that wait
 TRIAL_TIMEOUT_S: Final = 60.0  # for the trial run of the installed version
 REASON_SIZE_MAX: Final = 500  # characters from the end of a failed program's standard error
 STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
@@ -102,9 +102,9 @@ class Supervisor:
         self._command = command
         self._held = held
         self._daemon_pid = 0  # 0 between two daemons
-        self._hanging: list[int] = []  # PIDs of dead daemons that still have a thread
+        self._unreaped_pids: list[int] = []  # of dead daemons that still have a thread
         self._is_restarting = False  # `_restart` has killed the daemon, so its death is not a crash
-        self._can_exec = False  # with `_is_restarting`: the trial run succeeded, so execute the installed version
+        self._has_passed_trial = False  # the installed version has passed the trial run of the last restart
 
     def run(self, leave: Callable[[], None] = lambda: None, mounted: Callable[[], None] = lambda: None) -> int:
         """Supervise until the unmount and return the exit status. In a forked daemon, return 0 when it finishes.
@@ -124,7 +124,7 @@ class Supervisor:
                 receiver.close()
                 self._run_daemon(original_handlers)
                 return 0
-            self._handle_signals(original_handlers)
+            self._install_signal_handlers(original_handlers)
             if self._held.is_first:
                 leave()
                 sender.close()
@@ -135,8 +135,10 @@ class Supervisor:
             if status in (0, UNSENT_STATUS) or self._held.is_first:  # it has ended on purpose, or has failed to mount
                 return _shell_status(status)
             if self._is_restarting:
-                self._exec_installed()
-            elif not self._recover_from_crash(status, uptime_s=time.monotonic() - started_s):
+                self._is_restarting = False
+                if self._has_passed_trial:
+                    self._exec_installed()
+            elif not self._back_off_after_crash(status, uptime_s=time.monotonic() - started_s):
                 return 1
 
     def _run_daemon(self, original_handlers: dict[signal.Signals, Any]) -> None:
@@ -170,21 +172,21 @@ class Supervisor:
 
     def _reap(self) -> int:
         """Reap the dead daemon and return its wait(2) status. If one of its threads hangs, reap it later."""
-        for pid in tuple(self._hanging):
+        for pid in tuple(self._unreaped_pids):
             reaped_pid, _ = os.waitpid(pid, os.WNOHANG)
             if reaped_pid:
-                self._hanging.remove(pid)
+                self._unreaped_pids.remove(pid)
         for _ in range(THREAD_EXIT_WAIT_S * REAP_POLLS_PER_S):
             reaped_pid, wait_status = os.waitpid(self._daemon_pid, os.WNOHANG)
             if reaped_pid:
                 return wait_status
             time.sleep(1 / REAP_POLLS_PER_S)
-        self._hanging.append(self._daemon_pid)
+        self._unreaped_pids.append(self._daemon_pid)
         log.warning("mount_server_hangs", pid=self._daemon_pid)
         *_, exit_code = _stat_fields(self._daemon_pid)  # /proc has it in the form of wait(2)
         return int(exit_code)
 
-    def _recover_from_crash(self, status: int, uptime_s: float) -> bool:
+    def _back_off_after_crash(self, status: int, uptime_s: float) -> bool:
         """Count a crash and back off. Return False if no further daemon is to be started."""
         held = self._held
         was_killed = status < 0
@@ -200,7 +202,7 @@ class Supervisor:
 
     # --- signals --------------------------------------------------------------------------------------------
 
-    def _handle_signals(self, original_handlers: dict[signal.Signals, Any]) -> None:
+    def _install_signal_handlers(self, original_handlers: dict[signal.Signals, Any]) -> None:
         for number, handler in original_handlers.items():
             if handler is not signal.SIG_IGN:  # a shell's background job keeps ignoring SIGINT
                 signal.signal(number, self._restart if number == RESTART_SIGNAL else self._stop)
@@ -220,7 +222,7 @@ class Supervisor:
             return
         failure = self._run_trial()
         self._is_restarting = True
-        self._can_exec = not failure
+        self._has_passed_trial = not failure
         if failure:
             log.error("mount_not_upgraded", reason=failure)
         os.kill(self._daemon_pid, signal.SIGKILL)  # safe, because the handover state is valid at every moment
@@ -238,10 +240,7 @@ class Supervisor:
         return ""
 
     def _exec_installed(self) -> None:
-        """Execute the installed version. Return if the running version has to continue."""
-        self._is_restarting = False
-        if not self._can_exec:
-            return
+        """Execute the installed version. Return only if that fails."""
         command = self._command(self._held)
         for descriptor in (self._held.memory, self._held.device):
             os.set_inheritable(descriptor, True)

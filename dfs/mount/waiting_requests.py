@@ -60,7 +60,7 @@ class WaitingRequests:
             elif self._is_killed(unique, thread):
                 self.interrupted.pop(unique, None)
                 self._fail(unique, errno.EINTR)
-            elif self._is_stopped(unique, thread, signaled_s):
+            elif self._is_ended_by_ctrl_c_or_hangup(unique, thread, signaled_s):
                 self.interrupted.pop(unique, None)
                 if is_interactive_shell(thread):
                     self.stopping_shells[thread] = time.monotonic() + SHELL_STOP_S
@@ -79,8 +79,7 @@ class WaitingRequests:
         is_resent = unique >= k.RESENT
         return is_invisible and not is_resent and self._waits.is_waiting
 
-    def _is_stopped(self, unique: int, thread: int, signaled_s: float) -> bool:
-        """Return whether Ctrl-C or a hangup ends an interrupted request."""
+    def _is_ended_by_ctrl_c_or_hangup(self, unique: int, thread: int, signaled_s: float) -> bool:
         if time.monotonic() - signaled_s < STOP_AFTER_S:
             return False
         body = self.bodies.get(unique)
