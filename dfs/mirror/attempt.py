@@ -15,15 +15,16 @@ from dfs import paths
 from dfs.client.api.snapshots import name_for_now
 from dfs.errors import Conflict, LimitExceeded
 from dfs.mirror.drafts import Drafts
-from dfs.mirror.history import Base, History, original_id
+from dfs.mirror.history import History, original_id
 from dfs.mirror.items import Divider
 from dfs.mirror.omissions import LOST_DATA, Omissions, summary
 from dfs.mirror.plan import Planner, find_renames, move_directories
 from dfs.mirror.reader import SourceReader
 from dfs.mirror.reuse import Matcher
+from dfs.mirror.selection import Base
 from dfs.mirror.site import Site
 from dfs.mirror.steps import Step, mark_damaged, put_directory, remove_tree
-from dfs.mirror.transfer import SLICES_PER_BATCH, Transfer
+from dfs.mirror.transfer import Transfer
 from dfs.mirror.verification import known_damage
 from dfs.mirror.versions import VersionSharing
 from dfs.net import messages as m
@@ -32,6 +33,9 @@ from dfs.rules.formatting import shell_quote
 
 SAVED_MAX = 100  # `local-changes-*` snapshots, and likewise `lost-at-source-*`; they never expire
 CTIME_AHEAD_MS: Final = 2000  # how far the ctime of a file in a snapshot can be after the snapshot's time
+# A batch has the data of at most this many reads of a `SourceReader`. Under a bandwidth limit, those are small, so this
+# bounds the time that an interruption loses.
+SLICES_PER_BATCH: Final = 4
 
 
 class OutdatedError(Exception):
@@ -56,7 +60,7 @@ class Attempt:
     # The caller reads these after `run`, even if that has failed.
     change_count: int = 0
     has_damage: bool = False  # the target's masters know of damage, so the new snapshot is suspect
-    has_marked: bool = False  # the damaged files have new content IDs, so any pull replaces them
+    has_marked_damage: bool = False  # the damaged files have new content IDs, so any pull replaces them
 
     @property
     def is_repair(self) -> bool:
@@ -65,17 +69,18 @@ class Attempt:
     def run(self, origin: m.Origin) -> str:
         """Pull `wanted`, and return the name of its copy at the target.
 
-        Each pull retries a partial or suspect copy. If that improves nothing, it returns that copy and adds no other.
+        If the last copy is partial or suspect, and this attempt does not improve on it, return the name of that copy
+        instead of taking another snapshot.
         """
         _, root = self.source.differ("", self.wanted.status.name).roots()
         serial = self._begin(origin)
         transfer = self._new_transfer(serial)
-        stale_draft_removals = transfer.divider.drafts.stale
-        transfer.apply([put_directory("", root), *stale_draft_removals])  # no plan has a step for the root
+        drafts = transfer.divider.drafts
+        transfer.apply([put_directory("", root), *drafts.stale_removals])  # no plan has a step for the root
         if self.damaged is not None:
             self._mark_damaged(transfer, self.damaged)
         self._copy_tree(transfer)
-        removals = list(self._staging_removals(transfer.divider.drafts))
+        removals = list(self._staging_removals(drafts))
         # Moving a directory may have changed the root's mtime, so it is set again. A move always leaves a staging
         # directory, which is either removed now, or stays with the draft of an omitted file.
         if removals or self.omissions.errors:
@@ -83,13 +88,13 @@ class Attempt:
         self._check_result(root)
         self.omissions.inherit(self.wanted.notes)
 
-        if (last := self._equal_copy(origin.source)) is not None:
+        if (last := self._unimproved_copy(origin.source)) is not None:
             self.target.store_settings(last.origin, origin.retention, origin.max_age_s)
             self.target.client.snapshots.remove(self.target.directory, m.PULL_PROGRESS)
             return last.status.name
         return self._finish(transfer.serial)
 
-    def has_snapshots(self) -> bool:
+    def snapshots_exist(self) -> bool:
         """Return whether the snapshots that this attempt reads still exist."""
         source_history = self.source.history()
         if self.base is not None:
@@ -116,8 +121,8 @@ class Attempt:
 
     def _unchanged_states(self) -> list[str]:
         """Return the snapshots that a mirror without local changes can equal, the latest first; "" means empty."""
-        latest = self.history.latest
-        names = ["" if latest is None else latest.status.name]
+        last = self.history.last_started_pull
+        names = ["" if last is None else last.status.name]
         if self.base is not None:
             names.append(self.base.target.status.name)
         return names
@@ -143,7 +148,7 @@ class Attempt:
         """Take a snapshot of the mirror, and begin from it. Keep it only if it has changes that the pull reverts."""
         target = self.target
         snapshots = target.client.snapshots
-        if self.history.count(m.LOCAL_CHANGES) >= SAVED_MAX:
+        if self.history.count_with_prefix(m.LOCAL_CHANGES) >= SAVED_MAX:
             raise LimitExceeded(
                 f"the mirror {paths.shown(target.directory)} has local changes, and {SAVED_MAX} snapshots with earlier "
                 f"ones; stop writing to it, and remove some: dfs snapshot ls {shell_quote(target.directory)}"
@@ -179,7 +184,7 @@ class Attempt:
             matcher=Matcher(self.source, self.target, self.reader),
             batch_size=min(cluster.chunk_size, SLICES_PER_BATCH * self.reader.slice_size),
         )
-        last = self.history.last_pulled
+        last = self.history.last_finished_pull
         return Transfer(
             target=self.target,
             reader=self.reader,
@@ -197,7 +202,7 @@ class Attempt:
         transfer.apply(mark_damaged(self.target.differ("", m.PULL_PROGRESS), damaged))
         if self.omissions.errors:  # a finished repair would make later pulls trust those files
             raise summary(self.omissions.errors, verb="repair", outcome="the next pull verifies the mirror again")
-        self.has_marked = True
+        self.has_marked_damage = True
 
     def _copy_tree(self, transfer: Transfer) -> None:
         """Apply the changes since the base. If there is none, or that does not suffice, compare the whole tree."""
@@ -268,7 +273,7 @@ class Attempt:
     # --- finishing
 
     def _check_result(self, source_root: FileStatus) -> None:
-        if not self.has_snapshots():
+        if not self.snapshots_exist():
             raise Conflict("a snapshot was removed during the pull")
         if self.omissions.errors:
             return  # a partial copy has other totals
@@ -278,7 +283,7 @@ class Attempt:
                 f"the copy of {paths.shown(source_root.path)} has other totals than its original; report this bug"
             )
 
-    def _equal_copy(self, source_name: str) -> m.IdentifiedSnapshot | None:
+    def _unimproved_copy(self, source_name: str) -> m.IdentifiedSnapshot | None:
         """Return the last pulled snapshot if it is partial or suspect, and this attempt has added nothing to it.
 
         `history.is_suspect` describes the mirror before this attempt, and `notes.is_suspect` one of its snapshots.
@@ -286,7 +291,7 @@ class Attempt:
         is_imperfect = bool(self.omissions.errors) or self.history.is_suspect
         if self.is_repair or not is_imperfect:
             return None
-        last = self.history.last_pulled
+        last = self.history.last_finished_pull
         if last is None or not self._repeats(last, source_name):
             return None
         if self.history.is_suspect and self.target.has_rewritten(last.status.name, m.PULL_PROGRESS):

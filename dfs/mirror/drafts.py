@@ -30,7 +30,7 @@ class Draft(NamedTuple):
 
     path: str
     size: int  # of the part that has arrived
-    earlier: list[Basis]  # the drafts of other revisions of the file, newest first
+    outdated: list[Basis]  # the drafts of other revisions of the file, newest first
 
 
 class _StoredDraft(NamedTuple):
@@ -47,9 +47,9 @@ class Drafts:
     def __init__(self, source: Site, snapshot: str, target: Site) -> None:
         self._target = target
         self.directory = _staging_name(source, snapshot, target)
-        self.stale: list[Edit] = []  # the steps that remove the drafts that this pull cannot use
+        self.stale_removals: list[Edit] = []  # for the drafts that this pull cannot use
         self._sizes: dict[str, int] = {}  # of the drafts to continue, by name
-        self._earlier: defaultdict[str, list[Basis]] = defaultdict(list)  # drafts of other revisions, by original path
+        self._outdated: defaultdict[str, list[Basis]] = defaultdict(list)  # by the path of the original
         self._classify(source, snapshot)
 
     def _classify(self, source: Site, snapshot: str) -> None:
@@ -70,9 +70,9 @@ class Drafts:
                 self._sizes[name] = size
             elif original is not None and size > longest[original_path]:
                 donor = m.Donor(f"{m.PULL_PROGRESS}/{self.directory}/{name}", entry.content_id)
-                self._earlier[original_path].append(Basis(donor, size))
+                self._outdated[original_path].append(Basis(donor, size))
             else:
-                self.stale.append(removal(f"{self.directory}/{name}"))
+                self.stale_removals.append(removal(f"{self.directory}/{name}"))
                 continue
             longest[original_path] = max(size, longest[original_path])
 
@@ -100,14 +100,14 @@ class Drafts:
         name = str(content_id)
         # If the source has renamed `a` to `b` and created another `a`, `_classify` took the draft of `b` for an earlier
         # revision of `a`. The content ID shows that it can be continued.
-        for bases in self._earlier.values():
+        for bases in self._outdated.values():
             own_drafts = [basis for basis in bases if basis.donor.content_id == content_id]
             for basis in own_drafts:
                 bases.remove(basis)
                 self._sizes[name] = basis.size
         size = self._sizes.pop(name, 0)
-        earlier = self._earlier.pop(write.path, [])
-        return Draft(f"{self.directory}/{name}", size, earlier)
+        outdated = self._outdated.pop(write.path, [])
+        return Draft(f"{self.directory}/{name}", size, outdated)
 
     def creation(self) -> Edit:
         """Return the step that creates the staging directory.
@@ -117,9 +117,9 @@ class Drafts:
         return Edit(m.PulledChange(m.PullAction.DIRECTORY, self.directory, attributes=NewAttributes(mtime_us=1)))
 
 
-def draft_removal(earlier: Basis) -> Edit:
-    """Return the step that removes one of `Draft.earlier`."""
-    return removal(earlier.donor.path.removeprefix(f"{m.PULL_PROGRESS}/"))
+def draft_removal(outdated: Basis) -> Edit:
+    """Return the step that removes one of `Draft.outdated`."""
+    return removal(outdated.donor.path.removeprefix(f"{m.PULL_PROGRESS}/"))
 
 
 def draft_attributes(write: Write) -> NewAttributes:

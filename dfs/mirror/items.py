@@ -6,7 +6,7 @@ latter come from two kinds of files at the target:
 - The *donor*, `write.donor`, is a copy of a file that the source still has, `write.earlier`, or else of the wanted
   file. The source's masters can therefore list the ranges that differ.
 - A *basis* has no known original, and must be compared block by block (dfs.mirror.reuse). It is the file that the write
-  replaces, `write.present`, or a draft of another revision, one of `draft.earlier`.
+  replaces, `write.present`, or a draft of another revision, one of `draft.outdated`.
 
 An `m.Donor` in a request can name either kind. The *base* is unrelated: it is the snapshot that both clusters have.
 
@@ -105,7 +105,7 @@ class Divider:
         """Yield the items that store a file, and then those that remove the drafts of its earlier revisions."""
         draft = self.drafts.take(write)
         if write.entry.status.extent_count:
-            basis_files = [*draft.earlier, *self._present_basis(write)]
+            basis_files = [*draft.outdated, *self._present_basis(write)]
             runs = self._runs(write, draft.size, basis_files)  # after the bytes that an interrupted pull has stored
             for group in grouped(runs, lambda run: run.data_size, self.batch_size, EXTENTS_PER_CHANGE):
                 is_first = group[0].span.start == 0
@@ -115,7 +115,7 @@ class Divider:
                 yield self._file_item(write, group, draft.path, is_first=is_first, is_last=is_last)
         else:
             yield self._file_item(write, [], draft.path, is_first=True, is_last=True)
-        for basis in draft.earlier:
+        for basis in draft.outdated:
             yield edit_item(draft_removal(basis), owner=write.path)
 
     def _file_item(self, write: Write, runs: Sequence[Run], draft_path: str, *, is_first: bool, is_last: bool) -> Item:

@@ -1,8 +1,8 @@
 """`pull`: choose the snapshots to pull, run the attempts, verify and repair, and apply the retention.
 
-A pull copies the source's newest snapshot. It first copies some older ones, the *stages* (see `History.stages`). Each
+A pull copies the source's newest snapshot. It first copies some older, *intermediate* ones (dfs.mirror.selection). Each
 snapshot takes one or more attempts (dfs.mirror.attempt). An attempt is *overtaken* if a client writes to the mirror, or
-if a snapshot that it reads is removed. It is then repeated with the snapshots that exist by then.
+if a snapshot that it reads is removed. It is then retried with the snapshots that exist by then.
 
 If asked to, or if the mirror is *suspect* (it may have damaged files), the pull then compares the copy with its
 original (dfs.mirror.verification). A *repair* is a further series of attempts that replaces the files that differ.
@@ -26,6 +26,8 @@ from dfs.mirror.history import History, taken_ms
 from dfs.mirror.omissions import Omissions, summary
 from dfs.mirror.plan import prefixes
 from dfs.mirror.reader import SourceReader
+from dfs.mirror.retention import expired_names, possibly_lost
+from dfs.mirror.selection import current_copy, find_base, intermediate_snapshots
 from dfs.mirror.site import Site
 from dfs.mirror.verification import Verification
 from dfs.net import messages as m
@@ -37,7 +39,7 @@ from dfs.runtime.log import get_logger
 RETENTION: Final = m.Retention(last=12, hourly=24, daily=30, weekly=12)
 MAX_AGE_S: Final = 26 * 3600  # suits a daily schedule
 ATTEMPTS_MAX: Final = 100  # each keeps the progress of the earlier ones
-STAGES_MAX: Final = 8  # per pull; on a slow link, new ones can appear as fast as they are pulled
+INTERMEDIATES_MAX: Final = 8  # per pull; on a slow link, new ones can appear as fast as they are pulled
 VERIFICATIONS_MAX: Final = 3  # one is repeated if the mirror has changed before its repair
 SAVED_PER_PULL_MAX: Final = 3  # with more local changes than this during one pull, a client is still writing
 _NUMBER_LIMIT: Final = 1 << 53  # the rate and the settings must be below this
@@ -150,7 +152,7 @@ def _limited(client: DfsClient, rate: int) -> DfsClient:
     return client_of(Core(client.access, bandwidth_max=rate, **core_of(client).options))
 
 
-def _concerns_snapshot(error: errors.DfsError) -> bool:
+def _is_specific_to_snapshot(error: errors.DfsError) -> bool:
     """Return whether a newer snapshot may avoid an error, such as an exceeded quota or an unreadable chunk."""
     if "handle" in error.details:  # the error concerns one chunk
         return True
@@ -190,10 +192,10 @@ class _Series:
     damage: _Damage | None  # set if the series is a repair
     # In a repair, the snapshot in which `damage` was found, and which must still be the mirror's latest. "" in other
     # series, and once an attempt has marked the damaged files, because any pull then replaces them.
-    verified: str
+    verified_snapshot: str
     uses_base: bool  # false in a repair, and after an attempt with the base has failed for no other apparent reason
     attempt_count: int = 0
-    tried_stages: set[str] = field(default_factory=set)  # by ID
+    tried_intermediates: set[str] = field(default_factory=set)  # by ID
 
 
 class _Puller:
@@ -217,7 +219,7 @@ class _Puller:
         source = self._source
         target = self._target
         guards.check_sites(source, target)
-        newest = self._source_history().complete()[-1]
+        newest = self._source_history().pullable()[-1]
         if source.versioned_above():
             why = "the source is a subdirectory of a versioned directory; mirror that directory to include them"
             self._result.omitted_versions = why
@@ -269,7 +271,7 @@ class _Puller:
     def _source_history(self) -> History:
         """Return the source's snapshots. Raise `NotFound` if none can be pulled."""
         history = self._source.history()
-        if not history.complete():
+        if not history.pullable():
             directory = self._source.directory
             raise errors.NotFound(
                 f"the source {shown(directory)} has no snapshots; schedule them in the source cluster: "
@@ -297,11 +299,11 @@ class _Puller:
 
         The mirror may have the only copy. This pull would revert it, and its snapshot would eventually expire.
         """
-        for snapshot in target_history.unconfirmed(source_history):
+        for snapshot in possibly_lost(source_history, target_history):
             position = snapshot.notes.position
             if position is None or not self._source.has_lost(position):
                 continue
-            if target_history.count(m.LOST_AT_SOURCE) >= SAVED_MAX:
+            if target_history.count_with_prefix(m.LOST_AT_SOURCE) >= SAVED_MAX:
                 raise errors.LimitExceeded(
                     f"the source has lost changes again, and {SAVED_MAX} snapshots keep earlier ones; remove some: "
                     f"dfs snapshot ls {shell_quote(self._target.directory)}"
@@ -323,7 +325,7 @@ class _Puller:
         retention, max_age_s = self._settings.merged_with(history.origin)
         target.store_settings(history.origin, retention, max_age_s)
         self._result.newer = history.newer_than(self._result.snapshot)
-        for name in history.expired(retention, source_history):
+        for name in expired_names(history, retention, source_history):
             if name != self._result.snapshot:
                 with suppress(errors.NotFound):
                     target.client.snapshots.remove(target.directory, name)
@@ -332,11 +334,12 @@ class _Puller:
     # --- attempts
 
     def _pull(self, damage: _Damage | None = None) -> History:
-        """Pull the newest snapshot, after any stages. Return the source's snapshots.
+        """Pull the newest snapshot, after any intermediate ones. Return the source's snapshots.
 
         With `damage`, this is a repair. It raises `OutdatedError` if the mirror has changed since its verification.
         """
-        series = _Series(damage=damage, verified="" if damage is None else damage.snapshot, uses_base=damage is None)
+        verified_snapshot = "" if damage is None else damage.snapshot
+        series = _Series(damage=damage, verified_snapshot=verified_snapshot, uses_base=damage is None)
         while True:
             source_history = self._source_history()
             target_history = self._target_history()
@@ -345,11 +348,11 @@ class _Puller:
             self._is_suspect = target_history.is_suspect
             self._keep_lost(source_history, target_history)
 
-            stage = _next_stage(series, source_history, target_history)
-            wanted = stage or source_history.complete()[-1]
+            intermediate = _next_intermediate(series, source_history, target_history)
+            wanted = intermediate or source_history.pullable()[-1]
             self._result.source_snapshot = wanted.status.name
             self._omissions = Omissions()
-            if damage is None and stage is None and self._use_current_copy(target_history, wanted):
+            if damage is None and intermediate is None and self._use_current_copy(target_history, wanted):
                 return source_history
 
             attempt = self._new_attempt(series, wanted, source_history, target_history)
@@ -357,18 +360,18 @@ class _Puller:
             try:
                 self._run(attempt)
             except errors.DfsError as error:
-                if self._prepare_repetition(series, attempt, error):
+                if self._prepare_retry(series, attempt, error):
                     continue
-                if stage is None or not _concerns_snapshot(error):
+                if intermediate is None or not _is_specific_to_snapshot(error):
                     raise
                 log.warning("pull_stage_failed", snapshot=wanted.status.name, reason=error.message)
-            if stage is None:
+            if intermediate is None:
                 return source_history
-            series.tried_stages.add(stage.snapshot_id)
+            series.tried_intermediates.add(intermediate.snapshot_id)
 
     def _use_current_copy(self, target_history: History, wanted: m.IdentifiedSnapshot) -> bool:
         """Make the target's copy of a snapshot the result, if that leaves nothing to do. Return whether it does."""
-        copy = target_history.current_copy(wanted, self._source_name)
+        copy = current_copy(target_history, wanted, self._source_name)
         if copy is None:
             return False
         if copy.status.file_count < wanted.status.file_count:
@@ -389,7 +392,7 @@ class _Puller:
             reader=self._reader,
             history=target_history,
             wanted=wanted,
-            base=target_history.base(source_history) if series.uses_base else None,
+            base=find_base(source_history, target_history) if series.uses_base else None,
             damaged=series.damage,
             position=position,
             omissions=self._omissions,
@@ -410,7 +413,7 @@ class _Puller:
             max_age_s=max_age_s,
         )
         result.base = "" if attempt.base is None else attempt.base.source.status.name
-        is_first = attempt.history.latest is None and attempt.base is None
+        is_first = attempt.history.last_started_pull is None and attempt.base is None
         self._events.started(wanted.status, result.base, is_first)
         try:
             result.snapshot = attempt.run(origin)
@@ -421,15 +424,15 @@ class _Puller:
             result.change_count += attempt.change_count
             result.received_size += self._reader.received_size - received_before
 
-    def _prepare_repetition(self, series: _Series, attempt: Attempt, error: errors.DfsError) -> bool:
+    def _prepare_retry(self, series: _Series, attempt: Attempt, error: errors.DfsError) -> bool:
         """Update a series after an attempt has failed, and return whether another attempt can avoid the error."""
-        if attempt.has_marked:
-            series.verified = ""
+        if attempt.has_marked_damage:
+            series.verified_snapshot = ""
         if series.attempt_count >= ATTEMPTS_MAX or len(self._result.saved) >= SAVED_PER_PULL_MAX:
             return False
         if not isinstance(error, _OVERTAKEN):
             return False
-        if m.MODIFIED_LOCALLY in error.details or not attempt.has_snapshots():
+        if m.MODIFIED_LOCALLY in error.details or not attempt.snapshots_exist():
             return True
         if attempt.base is None:
             return False
@@ -447,7 +450,7 @@ class _Puller:
     def _verify_and_repair(self, source_history: History) -> tuple[History, dict[str, errors.DfsError]]:
         """Verify the pulled snapshot, and repair it if it differs or the mirror is suspect.
 
-        Return the source's latest snapshots, and the files that it cannot read.
+        Return the source's snapshots as of the last attempt, and the files that it cannot read.
         """
         result = self._result
         for _ in range(VERIFICATIONS_MAX):
@@ -481,18 +484,20 @@ class _Puller:
 
 def _require_verified_state(series: _Series, target_history: History) -> None:
     """Raise `OutdatedError` if another pull has changed the mirror between a verification and its repair."""
-    if not series.verified:
+    if not series.verified_snapshot:
         return
-    latest = target_history.latest
-    if latest is None or latest.status.name != series.verified:
+    last = target_history.last_started_pull
+    if last is None or last.status.name != series.verified_snapshot:
         raise OutdatedError
 
 
-def _next_stage(series: _Series, source_history: History, target_history: History) -> m.IdentifiedSnapshot | None:
-    """Return the stage to pull next, or None if it is the turn of the newest snapshot. A repair has no stages."""
-    if series.damage is not None or len(series.tried_stages) >= STAGES_MAX:
+def _next_intermediate(
+    series: _Series, source_history: History, target_history: History
+) -> m.IdentifiedSnapshot | None:
+    """Return the intermediate snapshot to pull next, if any. A repair pulls only the newest snapshot."""
+    if series.damage is not None or len(series.tried_intermediates) >= INTERMEDIATES_MAX:
         return None
-    for stage in target_history.stages(source_history):
-        if stage.snapshot_id not in series.tried_stages:
-            return stage
+    for intermediate in intermediate_snapshots(source_history, target_history):
+        if intermediate.snapshot_id not in series.tried_intermediates:
+            return intermediate
     return None

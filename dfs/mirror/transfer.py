@@ -31,9 +31,6 @@ from dfs.net.parts import NewChunk, NewExtent
 from dfs.rules.small_data import PACK_SIZE
 
 CONCURRENT_BATCHES: Final = 3  # each holds up to one chunk in memory
-# Limits `Divider.batch_size` to this many reads of a `SourceReader`. Under a bandwidth limit, those are small, so this
-# bounds the time that an interruption loses.
-SLICES_PER_BATCH: Final = 4
 LINKS_PER_WEIGHT: Final = 4  # updating this many names of a file weighs as much as an ordinary change
 
 

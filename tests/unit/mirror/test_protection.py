@@ -6,8 +6,10 @@ import pytest
 
 from dfs import errors
 from dfs.mirror import Retention, puller
-from dfs.mirror.history import DAY_MS, History
+from dfs.mirror.history import History
 from dfs.mirror.omissions import LOST_DATA
+from dfs.mirror.retention import DAY_MS
+from dfs.mirror.selection import intermediate_snapshots
 from dfs.net import messages as m
 from dfs.net.parts import SnapshotStatus
 from tests.support.in_process.mirror import Killed, Sites, picture, start_cluster
@@ -117,9 +119,9 @@ def test_an_older_scheduled_snapshot_does_not_take_the_mirror_back():
 
     times = {"weekly": -20 * DAY_MS, "daily": -5000, "hourly": -1000, "every-5m": 0}
     theirs = History(tuple(snapshot(f"{it}-20260101-0000", 30 * DAY_MS + ms) for it, ms in times.items()), 30 * DAY_MS)
-    assert History().stages(theirs) == [*theirs.snapshots[1:3]]  # the weekly schedule has ended
+    assert intermediate_snapshots(theirs, History()) == [*theirs.snapshots[1:3]]  # the weekly schedule has ended
     expired = snapshot("expired", 0, m.Origin("", "expired", 30 * DAY_MS - 3000, LAST, 1))
-    assert History((expired,)).stages(theirs) == [theirs.snapshots[2]]
+    assert intermediate_snapshots(theirs, History((expired,))) == [theirs.snapshots[2]]
 
 
 @CHEAP

@@ -13,8 +13,9 @@ from dfs.client.core import core_of
 from dfs.master.admin.export import export_lines, import_pieces
 from dfs.master.raft_state import MasterState
 from dfs.mirror import Retention, attempt, promote, pull
-from dfs.mirror.history import DAY_MS, HOUR_MS, History
+from dfs.mirror.history import History
 from dfs.mirror.reader import SourceReader
+from dfs.mirror.retention import DAY_MS, HOUR_MS, expired_names
 from dfs.net import messages as m
 from dfs.net.parts import SnapshotStatus
 from tests.support.in_process.cluster import MemoryCluster
@@ -219,7 +220,7 @@ def test_many_snapshots_cannot_displace_the_first_of_a_period():
     ]
 
     def kept(**counts):
-        return {*range(len(times))} - {*map(int, History(snapshots, times[-1]).expired(Retention(**counts)))}
+        return {*range(len(times))} - {*map(int, expired_names(History(snapshots, times[-1]), Retention(**counts)))}
 
     assert kept() == {55}
     assert kept(last=2, daily=2) == {2, 4, 54, 55}
