@@ -27,7 +27,7 @@ from bench.harness.machine import noise_checked
 from bench.harness.signals import exit_on_signals
 from dfs.client import ClusterAccess, DfsClient
 from dfs.errors import DfsError
-from dfs.mount.feed import UNAFFECTED_PAUSE_S, WAIT_MS
+from dfs.mount.feed import UNRELATED_PAUSE_S, WAIT_MS
 from dfs.net import messages as m
 from dfs.net.blocking.channel import Channel, expect
 from dfs.net.messages.changes import coarsened
@@ -67,7 +67,7 @@ class Mount:
     def receive(self) -> float:
         """Take the reply to a poll, and return the pause before the next one."""
         self._reply = expect(self.channel.receive(Deadline.after(TIMEOUT_S)).message, m.FollowChangesReply)
-        return UNAFFECTED_PAUSE_S if self._reply.inodes else 0.0
+        return UNRELATED_PAUSE_S if self._reply.inodes else 0.0
 
 
 def simulate(mounts: Mounts, parent: Connection) -> None:

@@ -136,7 +136,7 @@ def _report_waiting(error: DfsError) -> None:
 def _is_missing(mount_point: Path) -> bool:
     """Return whether the path does not exist. On a mount, `stat` could wait for the cluster."""
     try:
-        if not device.is_mounted(device.mounted_at(mount_point.absolute())):
+        if not device.is_mounted(device.resolve_mount_point(mount_point.absolute())):
             mount_point.stat()
     except OSError as error:
         return error.errno == errno.ENOENT
@@ -165,7 +165,7 @@ def _show(found: list[device.Mount], *, as_json: bool) -> None:
 @pass_cli
 def umount_command(_cli: Cli, mount_point: Path, lazy: bool, force: bool) -> None:
     """Unmount the file system, after committing all data that was written to it."""
-    resolved = device.mounted_at(mount_point.absolute())
+    resolved = device.resolve_mount_point(mount_point.absolute())
     os.chdir("/")  # this process must not keep the mount busy
     warn = partial(_warn, name="umount")
     if force:

@@ -34,7 +34,7 @@ _CANNOT_ASK: Final = frozenset(  # the daemon is dead, does not serve this calle
 
 def restart(mount_point: Path) -> str:
     """Replace the daemon of a mount by the installed version of dfs. Return the new version and PID as text."""
-    resolved = device.mounted_at(mount_point.absolute())
+    resolved = device.resolve_mount_point(mount_point.absolute())
     _require_mount(resolved)
     try:
         answer = os.getxattr(resolved, device.RESTART)
@@ -54,7 +54,7 @@ def remount(mount_point: Path, options: MountOptions, *, is_fake: bool = False) 
 
     With `is_fake` (`mount -f`), only check that this is permitted.
     """
-    resolved = device.mounted_at(mount_point.absolute())
+    resolved = device.resolve_mount_point(mount_point.absolute())
     _require_mount(resolved)
     if os.geteuid() != 0:
         raise LocalFileError(f"cannot remount {str(resolved)!r}: only root can; unmount it and mount it again instead")

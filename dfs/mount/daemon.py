@@ -36,7 +36,7 @@ from dfs.errors import (
 )
 from dfs.mount import earlier_mounts
 from dfs.mount.access_key import pinned
-from dfs.mount.device import ROOT, UNSTORED, detach, is_mounted, mounted_at
+from dfs.mount.device import ROOT, UNSTORED, detach, is_mounted, resolve_mount_point
 from dfs.mount.handover.saved import copies_directory
 from dfs.mount.lifecycle import Hooks, run_daemon
 from dfs.mount.remote.client import MountClient
@@ -58,7 +58,7 @@ def check_mount_point(mount_point: Path, *, is_fake: bool = False) -> Path:
     Create the directory if it is missing, and detach a mount whose daemon has died. With `is_fake` (`mount -f`), change
     nothing.
     """
-    mount_point = mounted_at(mount_point.absolute())
+    mount_point = resolve_mount_point(mount_point.absolute())
     if not is_mounted(mount_point):  # `realpath` accesses a mount, and could wait for its cluster
         mount_point = Path(os.path.realpath(mount_point))
     if mount_point == ROOT:

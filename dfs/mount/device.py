@@ -103,7 +103,7 @@ def is_mounted(mount_point: Path) -> bool:
     return any(found.mount_point == mount_point for found in mounts())
 
 
-def mounted_at(mount_point: Path) -> Path:
+def resolve_mount_point(mount_point: Path) -> Path:
     """Resolve the path of a mount point without accessing the mount itself, which may hang."""
     known = {found.mount_point for found in mounts()}
     for _ in range(LINKS_MAX):

@@ -42,7 +42,7 @@ TIMEOUT_S: Final = 1.0  # without a reply in this time, the kernel's caches are 
 # The timeout while the feed is down. If many mounts abandon their handshakes each second, few ever finish.
 RECONNECT_TIMEOUT_S: Final = 8.0
 RETRY_S: Final = 0.3  # between polls that fail
-UNAFFECTED_PAUSE_S: Final = 0.04  # after unrelated changes (see `poll`), so that more of them share a reply
+UNRELATED_PAUSE_S: Final = 0.04  # after unrelated changes (see `poll`), so that more of them share a reply
 # The invalidations for the feed's changes are repeated, because an older reply may have been on its way to the kernel.
 REPEAT_S: Final = 0.5
 CATCH_UP_S: Final = 2.0  # the longest wait for the invalidations of earlier changes
@@ -204,7 +204,7 @@ class ChangeFeed:
                 try:
                     is_unrelated = self.poll()
                     if is_unrelated:
-                        self._has_ended.wait(UNAFFECTED_PAUSE_S)
+                        self._has_ended.wait(UNRELATED_PAUSE_S)
                 except DfsError as error:
                     self._disconnect(error.message)
                     self._has_ended.wait(RETRY_S)
@@ -354,7 +354,7 @@ class ChangeFeed:
         node = self._nodes.changed_remotely(inode) if inode else None
         if node is not None:
             if name:  # the node may have lost its cached name; see `dfs.mount.handlers.stale_retries`
-                node.unnamed_s = min(node.unnamed_s, time.monotonic())
+                node.dentry_invalidated_s = min(node.dentry_invalidated_s, time.monotonic())
             queue = (node.parent or node).id
             yield queue, k.invalidate_inode(node.id, with_pages=False)
         directory = self._nodes.changed_remotely(directory_inode) if directory_inode else None

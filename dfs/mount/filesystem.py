@@ -142,7 +142,7 @@ class Filesystem:
 
         # Names, open directories and open files
         self._metadata = ObjectMetadata(client, self._nodes, handover.calls)
-        self._make_names(client, handover, notify, caches_absence=not has_close_to_open)
+        self._make_names(client, handover, notify, is_nocto=not has_close_to_open)
         self._files = OpenFiles(
             client,
             self._nodes,
@@ -181,9 +181,7 @@ class Filesystem:
         self._add_lock_handlers(client, handover, notify, sizes, is_successor=is_successor)
         self._holder.start()
 
-    def _make_names(
-        self, client: MountClient, handover: HandoverState, notify: Notify, *, caches_absence: bool
-    ) -> None:
+    def _make_names(self, client: MountClient, handover: HandoverState, notify: Notify, *, is_nocto: bool) -> None:
         """Create the parts that look up, change and list names."""
         self._statuses = Statuses(
             client,
@@ -199,7 +197,7 @@ class Filesystem:
             grants=self._grants,
             handover=handover,
             expire=self._feed.expire,
-            caches_absence=caches_absence,
+            is_nocto=is_nocto,
         )
         self._namespace = NamespaceRequests(
             client,
@@ -295,7 +293,7 @@ class Filesystem:
 
     def _start_background_work(self, *, is_successor: bool, has_feed: bool) -> None:
         """Start renewing the lease of the open files, and following the change feed and the grants."""
-        self._lease.start(is_renewed=not is_successor)
+        self._lease.start(is_successor=is_successor)
         if has_feed:
             if not is_successor:  # a successor does not wait for the cluster
                 self._feed.subscribe()
@@ -460,7 +458,7 @@ class Filesystem:
         finally:
             self._write_back.close()
             if self.unsent_paths():  # the masters must keep the deleted open files and the locks for a later attempt
-                self._lease.close()
+                self._lease.stop_renewing()
             else:
                 self._lease.end()
                 self._holder.close()

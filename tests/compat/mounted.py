@@ -85,7 +85,7 @@ class Server:
     def end(self) -> None:
         """Stop like a killed daemon, without committing or unlocking anything."""
         self.filesystem._feed.close()
-        self.filesystem._lease.close()
+        self.filesystem._lease.stop_renewing()
         self.client.lock_holder._held.clear()
         self.filesystem._files._background.shutdown()
         self.client.close()

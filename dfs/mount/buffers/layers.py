@@ -7,7 +7,7 @@ What a program reads consists of these layers, from the bottom:
 - `dirty`: ranges written since then.
 - `appended`: O_APPEND data.
 
-`new` holds the attributes that are *queued* for the next commit. That is an mtime which a program has set after its
+`queued_attributes` wait for the next commit. That is an mtime which a program has set after its
 writes, and which their commit would otherwise overwrite, or else `ONLY_CTIME`.
 
 Four properties say what is uncommitted. Each includes the one before it:
@@ -75,7 +75,7 @@ class Layers:
         self.frozen: DirtyRanges | None = None
         self.dirty = DirtyRanges(status.size)
         self.appended = _NO_APPENDS
-        self.new = NOTHING_NEW
+        self.queued_attributes = NOTHING_NEW
         self.mtime_ns = 0  # of the last uncommitted write
         self.hides_mtime = False  # set while a commit has failed; see `_shown_attributes`
         self.dirty_since_s = 0.0  # when the timer of the background commit started, or 0
@@ -121,11 +121,16 @@ class Layers:
 
     @property
     def is_dirty(self) -> bool:
-        return self.dirty.is_dirty or self.frozen is not None or self.new != NOTHING_NEW or bool(self.appended.data)
+        return (
+            self.dirty.is_dirty
+            or self.frozen is not None
+            or self.queued_attributes != NOTHING_NEW
+            or bool(self.appended.data)
+        )
 
     @property
     def has_changes(self) -> bool:
-        is_queued = self.new not in (NOTHING_NEW, ONLY_CTIME)
+        is_queued = self.queued_attributes not in (NOTHING_NEW, ONLY_CTIME)
         return is_queued or self.dirty.is_dirty or self.frozen is not None or bool(self.appended.data)
 
     def dirty_status(self) -> FileStatus:
@@ -136,7 +141,7 @@ class Layers:
         """
         size = self.size
         base = self.base
-        new = self._shown_attributes() if self.hides_mtime else self.new
+        new = self._shown_attributes() if self.hides_mtime else self.queued_attributes
         mtime_ns = self.mtime_ns or base.mtime_ns
         if new.mtime_us is not None:
             mtime_ns = new.mtime_us * 1000
@@ -160,10 +165,10 @@ class Layers:
         rsync gives a copy the mtime of its source, and skips the file next time if they match. That must not happen
         while the data is not stored. It compares whole seconds, so a write in that same second is shown a second early.
         """
-        if self.new.mtime_us is None:
-            return self.new
-        is_same_second = self.mtime_ns // _SECOND_NS == self.new.mtime_us * 1000 // _SECOND_NS
-        return with_mtime(self.new, self.mtime_ns - _SECOND_NS if is_same_second else None)
+        if self.queued_attributes.mtime_us is None:
+            return self.queued_attributes
+        is_same_second = self.mtime_ns // _SECOND_NS == self.queued_attributes.mtime_us * 1000 // _SECOND_NS
+        return with_mtime(self.queued_attributes, self.mtime_ns - _SECOND_NS if is_same_second else None)
 
     # --- the change time ------------------------------------------------------------------------------------
 
@@ -218,7 +223,7 @@ class Layers:
         """Queue attributes for the next commit."""
         assert self.lock.locked()
         self.author.record_change(is_first=not self.has_changes)
-        self.new = merged(self.new, new)
+        self.queued_attributes = merged(self.queued_attributes, new)
         self._changed_us = time.time_ns() // 1000
         self.change_count += 1
         if new.mtime_us is not None:
@@ -239,8 +244,8 @@ class Layers:
         self.mtime_ns = time.time_ns()
         self._changed_us = self.mtime_ns // 1000
         self.change_count += 1
-        if self.new.mtime_us is not None:  # the time of this write replaces the queued one
-            self.new = with_mtime(self.new, None)
+        if self.queued_attributes.mtime_us is not None:  # the time of this write replaces the queued one
+            self.queued_attributes = with_mtime(self.queued_attributes, None)
             self.journal.save_state()
         self.account()
 
@@ -265,11 +270,11 @@ class Layers:
         """Drop the committed ranges, and the queued attributes if they are still those that were `sent` with them."""
         assert self.lock.locked()
         self.frozen = None
-        if self.new is sent:  # by identity: nothing was queued since
-            self.new = NOTHING_NEW
+        if self.queued_attributes is sent:  # by identity: nothing was queued since
+            self.queued_attributes = NOTHING_NEW
             if self.has_writes:  # the commit of the remaining writes would overwrite the mtime, so it stays queued
-                self.new = NewAttributes(mtime_us=sent.mtime_us, mtime_rest_ns=sent.mtime_rest_ns)
-        if self.new != NOTHING_NEW and not self.dirty_since_s:
+                self.queued_attributes = NewAttributes(mtime_us=sent.mtime_us, mtime_rest_ns=sent.mtime_rest_ns)
+        if self.queued_attributes != NOTHING_NEW and not self.dirty_since_s:
             self.dirty_since_s = time.monotonic()
 
     def release_attributes(self, sent: NewAttributes, result: FileStatus) -> None:
@@ -277,8 +282,8 @@ class Layers:
         assert self.lock.locked()
         if revision_of(result) == revision_of(self.base):
             self.keep_ctime(result)
-        if self.new is sent:
-            self.new = NOTHING_NEW
+        if self.queued_attributes is sent:
+            self.queued_attributes = NOTHING_NEW
         if not self.is_dirty:
             self.mtime_ns = 0
             self.dirty_since_s = 0.0
@@ -288,7 +293,7 @@ class Layers:
         assert self.lock.locked()
         self.frozen = None
         self.dirty = DirtyRanges(self.base.size)
-        self.new = NOTHING_NEW
+        self.queued_attributes = NOTHING_NEW
         self.appended.clear()
         self.change_count += 1
         self.mtime_ns = 0

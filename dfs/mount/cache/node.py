@@ -79,17 +79,18 @@ class Node:
     __slots__ = (
         "absent",
         "acls",
+        "acls_s",
         "alias_ids",
         "aliases",
         "aliases_checked",
         "atime_ns",
-        "attributes_s",
         "cached_revision",
         "changed_s",
         "changes",
         "children",
         "committed_revision",
         "created_s",
+        "dentry_invalidated_s",
         "has_pages",
         "has_replaced",
         "id",
@@ -103,6 +104,7 @@ class Node:
         "kernel_size",
         "kind",
         "known_ctime_us",
+        "last_page_read_s",
         "last_record",
         "listed_s",
         "listing",
@@ -112,8 +114,7 @@ class Node:
         "may_be_locked",
         "name",
         "no_xattrs_s",
-        "paged_s",
-        "pages_s",
+        "pages_confirmed_s",
         "parent",
         "path",
         "references",
@@ -122,7 +123,6 @@ class Node:
         "salt",
         "slot",
         "touched_s",
-        "unnamed_s",
         "validated",
         "watched_s",
     )
@@ -150,10 +150,10 @@ class Node:
         # The result of the handlers' last check that its cached names are not stale, which saves repeating the check:
         # the path that the masters had for it, the (link count, ctime) of a hard-linked file, or "" for no result.
         self.validated: str | tuple[int, int] = ""
-        self.unnamed_s = math.inf  # when the invalidation of its dentry was queued; `inf` again after a lookup
+        self.dentry_invalidated_s = math.inf  # when that invalidation was queued; `inf` again after a lookup
 
         # Attributes
-        self.attributes_s = NEVER  # the request time of the status from which `inherited_gid` and `acls` come
+        self.acls_s = NEVER  # the request time of the status from which `inherited_gid` and `acls` come
         self.inherited_gid: int | None = None  # the group of new entries, in a setgid directory
         self.acls = NO_ACLS  # the system.* extended attributes, which come with each status
         self.no_xattrs_s = NEVER  # when it was last known to have no extended attributes
@@ -171,8 +171,8 @@ class Node:
         self.kernel_size = KernelSize()
         self.cached_revision = NO_REVISION  # of the kernel's page cache
         self.has_pages = False  # whether the page cache may hold any of its data
-        self.pages_s = NEVER  # the request time of the status that last confirmed `cached_revision`
-        self.paged_s = NEVER  # when the kernel last read into the page cache
+        self.pages_confirmed_s = NEVER  # the request time of the status that last confirmed `cached_revision`
+        self.last_page_read_s = NEVER  # when the kernel last read into the page cache
         self.last_record: LastRecord | None = None  # that this mount has appended
         self.touched_s = -math.inf  # when this mount last updated the mtime at the masters for an appended record
 

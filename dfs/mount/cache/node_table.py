@@ -136,7 +136,7 @@ class NodeTable:
                 self._link(parent, name, node)
                 node.references += 1
                 self._save(node)
-            node.unnamed_s = math.inf
+            node.dentry_invalidated_s = math.inf
             return node
 
     def refer_by_inode(self, status: FileStatus, asked_s: float = math.inf) -> Node:

@@ -248,7 +248,7 @@ class Nodes(NodeTable):
     def _drop_after_local_change(self, node: Node) -> None:
         """Discard the cached status of a node, because the reply to the change had no new one."""
         node.changed_s = time.monotonic()
-        node.attributes_s = NEVER
+        node.acls_s = NEVER
         self._statuses.pop(node.id, None)
         self.freshness.inode_changed(node.inode)
 

@@ -199,7 +199,7 @@ class AppendSender:
         """
         node = self._node
         now_s = time.monotonic()
-        if now_s - node.touched_s < TOUCH_INTERVAL_S or self._layers.new.mtime_us is not None:
+        if now_s - node.touched_s < TOUCH_INTERVAL_S or self._layers.queued_attributes.mtime_us is not None:
             return
         node.touched_s = now_s
         with suppress(DfsError), self._calls.unrecorded():  # the record is stored; sealing sets the mtime, too

@@ -82,7 +82,7 @@ class Commit:
         self._pods = DepartedPods(services, node, layers, base=self.base, performer=performer, appends=self._appends)
         self._ranges = RangeSender(services, node, layers, base=self.base, performer=performer, yielding=self.yielding)
         self.lock = threading.RLock()
-        self.count = 0  # successful commits of all earlier changes
+        self.success_count = 0  # successful commits of all earlier changes
 
     def resume(self, record: FileState) -> None:
         """Continue the commit of the previous daemon."""
@@ -157,7 +157,7 @@ class Commit:
             log.exception("mount_commit_crashed", path=self.node.shown_path)
         return False
 
-    def start_chunk(self) -> None:
+    def commit_chunk_in_background(self) -> None:
         """Start a background commit of the dirty ranges if they fill a chunk. Wait for the previous chunk first."""
         with self.lock:
             self.finish_frozen()
@@ -207,7 +207,7 @@ class Commit:
         self._send_queued_attributes()
         with layers.lock:
             self.report(machine.Finished())
-        self.count += 1
+        self.success_count += 1
         return access is not None
 
     def _give_way_to_successor_pod(self) -> None:
@@ -255,7 +255,7 @@ class Commit:
     def _send_queued_attributes(self) -> None:
         """Commit the queued attributes, such as an mtime, that were not sent with the data."""
         layers = self.layers
-        new = layers.new
+        new = layers.queued_attributes
         if new == NOTHING_NEW:
             return
         try:

@@ -16,7 +16,7 @@ def record_of(state: State, layers: Layers, *, writers: tuple[int, ...], tail_se
     mtime_us, mtime_rest_ns = divmod(layers.mtime_ns, 1000)
     return FileState(
         status=layers.base,
-        new=layers.new,
+        new=layers.queued_attributes,
         mtime_us=mtime_us,
         mtime_rest_ns=mtime_rest_ns,
         record=layers.appended.record,

@@ -141,7 +141,7 @@ class Performer:
             case effects.ForgetPages():
                 node.cached_revision = NO_REVISION
                 node.kernel_revision = NO_REVISION
-                node.pages_s = NEVER
+                node.pages_confirmed_s = NEVER
             case effects.ShowQueuedMtime():
                 layers.hides_mtime = False
                 self._services.on_new_attributes(node)
@@ -186,7 +186,7 @@ class Performer:
             layers.follow_access(later)
             self._reader.file = None
         layers.dirty = saved.ranges
-        layers.new = saved.new
+        layers.queued_attributes = saved.new
         layers.mtime_ns = saved.mtime_ns
         if not layers.is_dirty:
             layers.dirty_since_s = 0.0

@@ -56,7 +56,7 @@ class RangeSender:
         asked_s = time.monotonic()
         with layers.lock:
             is_replay = bool(self._calls.pending)  # its calls may predate some queued attributes, so those stay queued
-            sent_attributes = None if is_replay else layers.new
+            sent_attributes = None if is_replay else layers.queued_attributes
             changes = rules.changes_to_send(self._performer.state, layers, access, self._yielding())
         done = self._store(changes)
         stored = machine.RangesStored(

@@ -10,7 +10,7 @@ To bring the base up to date, call:
 | Method | If the caller | Requests |
 | --- | --- | --- |
 | `update` | has a status from the masters | Only if it reveals a conflict or a restore. It may then commit. |
-| `take_in` | has a status that cannot reveal either | None |
+| `update_unchecked` | has a status that cannot reveal either | None |
 | `catch_up` | has called `update`, and needs the size to include that status | A commit, if changes are in the way |
 | `revalidate` | has no status | A lookup, and then as `update` |
 | `refresh` | has no status, and will read | One for the status and the first extents, and then as `update` |
@@ -79,7 +79,7 @@ class Content:
         self.may_have_capability = True  # False once checked; an open for writing or a setxattr resets it
         self.failed_chown = 0  # SET_UID and SET_GID, if their last change has failed; for `AttributeRequests`
         # For dfs.mount.data.object_metadata
-        self.described: FileStatus | None = None  # the status with S3 metadata that the open writers have started from
+        self.metadata_status: FileStatus | None = None  # with the S3 metadata that the open writers started from
         self.written_size = 0  # since that status
 
     def get_commit(self) -> Commit:
@@ -231,7 +231,7 @@ class Content:
         if is_newer and self._commit is not None:
             later_revisions.check_conflicts(self._commit, status)
             later_revisions.merge(self._commit, status)
-        return self.take_in(status, asked_s, before, is_own=is_own)
+        return self.update_unchecked(status, asked_s, before, is_own=is_own)
 
     def update_after_change(self, status: FileStatus) -> None:
         """Apply the result of a change that a writer has sent directly to the masters, such as punching a hole."""
@@ -243,7 +243,7 @@ class Content:
     def _update_in_commit(self, status: FileStatus, asked_s: float = NEVER, *, is_own: bool = False) -> None:
         """Apply a status that a running commit has received. Unlike `update`, this never starts another commit."""
         self._check_status(status, asked_s)
-        self.take_in(status, asked_s, is_own=is_own)
+        self.update_unchecked(status, asked_s, is_own=is_own)
 
     def _check_status(self, status: FileStatus, asked_s: float) -> bool:
         """Become stale if a status reveals that the base is lost. Return whether it has a later revision."""
@@ -262,7 +262,7 @@ class Content:
     def _are_appends_lost(self) -> bool:
         return self._commit is not None and self._commit.base.are_records_lost()
 
-    def take_in(
+    def update_unchecked(
         self, status: FileStatus, asked_s: float = NEVER, before: FileStatus | None = None, *, is_own: bool = False
     ) -> Revision:
         """Apply a status without any check. The arguments and the result are those of `update`."""
@@ -270,7 +270,7 @@ class Content:
             if self.is_stale:
                 return NO_REVISION
             has_changes = self.layers.has_changes
-            self._follower.take_in(self._commit, status, asked_s, before=before, is_own=is_own)
+            self._follower.update_unchecked(self._commit, status, asked_s, before=before, is_own=is_own)
             return NO_REVISION if has_changes else revision_of(status)
 
     def catch_up(self, status: FileStatus) -> None:
@@ -283,7 +283,7 @@ class Content:
             return
         if status.size > self._commit.state.history.tried_size:
             self.commit()
-            self.take_in(status)  # a replayed commit returns an earlier revision
+            self.update_unchecked(status)  # a replayed commit returns an earlier revision
 
     def settle(self) -> None:
         """Before a new change, finish a failed commit that another client has overtaken. This can change the size."""
@@ -337,7 +337,7 @@ class Content:
         """Whether a read can start without asking the masters."""
         return self._reader.file is not None
 
-    def set_reader(self, file: DfsFile | None) -> None:
+    def offer_prefetched(self, file: DfsFile | None) -> None:
         """Use a prefetched file if it has the base revision, and no later one is known."""
         with self._lock:
             base = self.layers.base
@@ -432,7 +432,7 @@ class Content:
     @property
     def commit_count(self) -> int:
         """How often a commit has stored all changes that preceded it."""
-        return 0 if self._commit is None else self._commit.count
+        return 0 if self._commit is None else self._commit.success_count
 
     @property
     def has_failed(self) -> bool:
@@ -466,11 +466,16 @@ class Content:
         """Hide the queued mtime until the failed data is stored. `Layers._shown_attributes` says why."""
         layers = self.layers
         with self._lock:
-            if self.has_failed and layers.has_writes and layers.new.mtime_us is not None and not layers.hides_mtime:
+            if (
+                self.has_failed
+                and layers.has_writes
+                and layers.queued_attributes.mtime_us is not None
+                and not layers.hides_mtime
+            ):
                 layers.hides_mtime = True
                 self.services.on_new_attributes(self.node)
 
-    def retry(self) -> None:
+    def commit_for_other(self) -> None:
         """Like `commit`, for a caller that is not the writer. An error does not set `is_failure_reported`."""
         self.get_commit().run()
 

@@ -32,7 +32,7 @@ class Follower:
         self._freshness = freshness
         self.confirmed_s = asked_s  # the time of the last request whose reply has confirmed the base
 
-    def take_in(
+    def update_unchecked(
         self, commit: Commit | None, status: FileStatus, asked_s: float, *, before: FileStatus | None, is_own: bool
     ) -> None:
         """Apply a status that was requested at `asked_s`, when the base was `before`.

@@ -20,7 +20,8 @@ The masters remove S3 metadata at each change of the content, but programs need 
   completely rewritten with the same bytes therefore gets its metadata back when it is closed.
 - rsync and editors set it on a temporary file. A value that is inactive there is judged again when the file is renamed.
 
-For the first two cases, `Content.described` keeps the status that had the metadata while the file is being written.
+For the first two cases, `Content.metadata_status` keeps the status that had the metadata while the file is being
+written.
 """
 
 import errno
@@ -62,7 +63,7 @@ class ObjectMetadata:
             content.commit()
         stored = self._client.core.entry(node.path, with_xattrs=True)
         # A writer may have seen the attribute, although a commit of its data has removed it since.
-        was_described = content is not None and content.described is not None
+        was_described = content is not None and content.metadata_status is not None
         is_removed_by_commit = was_described and PORTABLE_XATTR not in dict(stored.xattrs)
         is_s3_metadata = is_removed_by_commit or portable.is_converted(stored, encoded)
         if not is_s3_metadata:
@@ -88,21 +89,21 @@ class ObjectMetadata:
             new = portable.replacement(value, verified)
         status = self._send(node, content, new, status.version)
         if content is not None:
-            content.described = None  # so that `opened` remembers the new value instead
+            content.metadata_status = None  # so that `opened` remembers the new value instead
             self.opened(content, status)
         return True
 
     def opened(self, content: Content, status: FileStatus) -> None:
         """Remember the metadata of a file that is opened for writing, unless an earlier writer has done so."""
-        if not status.xattrs or content.described is not None:
+        if not status.xattrs or content.metadata_status is not None:
             return
         if portable.has_metadata(status) or _pending_value(status):
-            content.described = status
+            content.metadata_status = status
             content.written_size = 0
 
     def closed(self, content: Content) -> None:
         """Give a committed file the metadata that was pending, or that a rewrite with the same bytes has removed."""
-        before = content.described
+        before = content.metadata_status
         status = content.status
         if before is None or not content.size:
             return
@@ -112,7 +113,7 @@ class ObjectMetadata:
         else:
             is_finished = self._restore_after_rewrite(content, status, before)
         if is_finished:
-            content.described = None
+            content.metadata_status = None
 
     def _store_pending(self, content: Content, status: FileStatus, value: portable.Portable) -> bool:
         """Store a value that was set before the data was written. Return False if the next close must try again."""

@@ -3,8 +3,8 @@
 Two fields of a node describe its pages:
 
 - `cached_revision` is the revision that the pages have, with this mount's writes on top.
-- `pages_s` is the time of the last request whose reply confirmed that revision. `dfs.mount.cache.freshness` judges
-  whether that is recent enough.
+- `pages_confirmed_s` is the time of the last request whose reply confirmed that revision. `dfs.mount.cache.freshness`
+  judges whether that is recent enough.
 
 An open or a lock confirms the pages or drops them. In between, `PageFollower` does so in the background, after each
 event that concerns the file. A lock also confirms or updates the size that the kernel has cached.
@@ -53,7 +53,7 @@ def refresh_pages(content: Content, notify: Callable[[Notification], None] | Non
             content.commit()
     except GONE:  # no later revision will come, so the pages stay valid
         content.check_lost()  # unless a restore of the masters is why the file is gone
-        node.pages_s = asked_s
+        node.pages_confirmed_s = asked_s
         return True
     # `is_dirty=False` demands exactly this revision, even of a dirty file. At worst, that drops valid pages.
     if not may_keep_pages(node.cached_revision, revision, is_dirty=False):
@@ -61,7 +61,7 @@ def refresh_pages(content: Content, notify: Callable[[Notification], None] | Non
             return False
         notify(k.invalidate_inode(node.id, with_pages=True))
         node.cached_revision = revision
-    node.pages_s = asked_s
+    node.pages_confirmed_s = asked_s
     return True
 
 
@@ -106,9 +106,9 @@ def note_direct_write(node: Node) -> None:
 
     Some kernels drop the written range only before they send the write, so a read can cache the old bytes again.
     """
-    if time.monotonic() - node.paged_s < READ_RACE_S:  # `paged_s`: when the kernel last read into its page cache
+    if time.monotonic() - node.last_page_read_s < READ_RACE_S:
         node.cached_revision = NO_REVISION
-        node.pages_s = NEVER
+        node.pages_confirmed_s = NEVER
 
 
 class PageFollower:
@@ -135,9 +135,9 @@ class PageFollower:
     def _is_due(self, node: Node) -> bool:
         if not (node.is_open and node.has_pages):
             return False
-        if self._freshness.is_content_current(node.pages_s, node):
+        if self._freshness.is_content_current(node.pages_confirmed_s, node):
             return False
-        return time.monotonic() - node.pages_s >= QUIET_S
+        return time.monotonic() - node.pages_confirmed_s >= QUIET_S
 
     def _refresh(self, content: Content) -> None:
         try:

@@ -12,14 +12,14 @@ def restore_layers(layers: Layers, found: RecoveredFile) -> None:
     assert layers.lock.locked()
     saved = found.state
     layers.base = saved.status
-    layers.new = saved.new
+    layers.queued_attributes = saved.new
     layers.frozen = found.frozen
     layers.dirty = found.dirty
 
     appended = layers.appended
     appended.data = bytearray(found.appended)
     appended.record = saved.record
-    appended.sending_size = found.replayed_size
+    appended.sending_size = found.sending_size
     last_change = found.records[-1]
     if found.appended and last_change.kind == APPENDED:  # it may be a part of a larger write, whose rest will follow
         appended.expect_rest(len(last_change.body), ANY_THREAD)

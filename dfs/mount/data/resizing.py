@@ -102,7 +102,7 @@ def _truncate_again(content: Content, request: _Request, ahead: FileStatus) -> N
     That happens if no byte of the base was removed, so that the commit had only data to send. The revision that was
     ahead is now a part of the base, so the second truncation removes stored bytes, and needs no third.
     """
-    content.take_in(ahead)
+    content.update_unchecked(ahead)
     if content.layers.size != request.size:
         truncate(content, request.size, is_immediate=True, is_resent=request.is_resent)
 
@@ -123,7 +123,7 @@ def merge_before_resize(content: Content, size: int, status: FileStatus) -> None
     except DiskFull, NotEnoughServers, QuotaExceeded:  # a program may truncate what cannot be stored
         if size >= content.size:
             raise
-    content.take_in(status)  # the commit may have failed, or repeated a call whose result precedes `status`
+    content.update_unchecked(status)  # the commit may have failed, or repeated a call whose result precedes `status`
 
 
 def _settle_earlier_changes(content: Content, size: int, layout: Layout | None, *, is_immediate: bool) -> None:
@@ -212,7 +212,7 @@ def _savepoint(content: Content) -> Savepoint | None:
         state=content.get_commit().state,
         base=layers.base,
         ranges=layers.dirty.copy(),
-        new=layers.new,
+        new=layers.queued_attributes,
         mtime_ns=layers.mtime_ns,
         change_count=layers.change_count,
         committed_revision=content.node.committed_revision,
@@ -229,7 +229,7 @@ def _commit_truncation(content: Content, savepoint: Savepoint | None) -> None:
             content.commit()
         except DfsError as error:
             with layers.lock:
-                if shortens_base and rules.is_only_data_left(commit.state, layers):
+                if shortens_base and rules.is_cut_stored(commit.state, layers):
                     content.is_failure_reported = False  # the next close or fsync reports the error
                     return
                 revision = content.node.committed_revision

@@ -67,7 +67,7 @@ def write(content: Content, offset: int, data: memoryview, draft: bytes = b"", *
     if services.memory.is_full or (is_chunk_full and content.has_failed):
         content.commit()
     elif is_chunk_full:
-        commit.start_chunk()
+        commit.commit_chunk_in_background()
 
 
 def _update_before_write(content: Content) -> None:

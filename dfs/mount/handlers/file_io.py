@@ -120,7 +120,7 @@ class FileIo:
             self._files.caches.use_prefetched(content, may_wait=True)
         if file.is_direct:
             return (content.read(offset, size, is_direct=True),)
-        file.node.paged_s = time.monotonic()  # for `note_direct_write`
+        file.node.last_page_read_s = time.monotonic()  # for `note_direct_write`
         data = content.read(offset, size)
         attempts = 1
         # The kernel pads a short read with zeros, which a program would see if the size has grown meanwhile.

@@ -63,7 +63,7 @@ class KernelCaches:
     def use_prefetched(self, content: Content, *, may_wait: bool) -> None:
         """With `nocto`, give a content the reader that was prefetched for it, if any, for a prefill or a READ."""
         if self._prefetcher is not None and not content.is_located:
-            content.set_reader(self._prefetcher.reader(content.node, may_wait=may_wait))
+            content.offer_prefetched(self._prefetcher.reader(content.node, may_wait=may_wait))
 
     def confirm_pages(self, file: OpenFile) -> None:
         """Record that the kernel uses a handle, which proves that it has dropped the pages from before that open."""

@@ -4,7 +4,7 @@ A lookup is answered from the cached listing of its directory if possible. Two l
 whole directory, because more usually follow.
 
 The change feed reports the changes of other clients with a delay. So no cache may answer that a name does not exist,
-unless the mount has the option `nocto` (`caches_absence`). The masters answer each such lookup.
+unless the mount has the option `nocto` (`is_nocto`). The masters answer each such lookup.
 
 The kernel's own cache of names can be outdated too, and lead a request to a file or directory that another client has
 just moved or replaced. The request is then *refused* with ESTALE (`Conflict`), and the kernel resolves the path again
@@ -50,11 +50,11 @@ class Names:
         grants: MountGrants,
         handover: HandoverState,
         expire: Callable[[Node, str], None],
-        caches_absence: bool,
+        is_nocto: bool,
     ) -> None:
         """`expire` invalidates a dentry after the current request.
 
-        `caches_absence`: the mount has `nocto`. A lookup or a listing may then lack a name that the change feed has not
+        `is_nocto`: the mount has `nocto`. A lookup or a listing may then lack a name that the change feed has not
         reported yet, and a path may lead through a directory or link that was just replaced.
         """
         self._client = client
@@ -64,7 +64,7 @@ class Names:
         self._expire = expire
         self._freshness = nodes.freshness
         self._barriers = nodes.barriers
-        self.caches_absence = caches_absence
+        self.is_nocto = is_nocto
         self.retries = StaleRetries(client, nodes, expire, handover)
         self.handlers: dict[type[k.Body], Handler] = {k.Lookup: self._lookup, k.ReadLink: self._read_link}
 
@@ -88,7 +88,7 @@ class Names:
             return (self._statuses.entry_reply(parent, name, status, asked_s),)
         self.retries.end_retry(header)  # if this is the retry of an open, no OPEN follows that would end it
         self._nodes.drop_entry(parent, name, asked_s)
-        is_cached = self.caches_absence and self._nodes.add_absent(parent, name, asked_s)
+        is_cached = self.is_nocto and self._nodes.add_absent(parent, name, asked_s)
         valid_s = TRACKED_VALID_S if is_cached else 0.0
         return (k.entry(NO_NODE, None, valid_s),)
 
@@ -116,7 +116,7 @@ class Names:
         needs_request = skips_cache or name == paths.SNAPSHOTS or parent.is_in_trash
         listing = None if needs_request else self._listing(parent, name)
         if listing is not None and listing.covers(name):
-            if name not in listing.entries and self.caches_absence:
+            if name not in listing.entries and self.is_nocto:
                 return None, listing.asked_s
             status = listing.entries.get(name)
             if status is not None and self._freshness.is_listed_current(listing.asked_s, status.inode):
@@ -137,7 +137,7 @@ class Names:
             parent_path = _directory_in(error)
             if parent.id == k.ROOT and parent_path is None and not self._statuses.has_root():
                 raise self._statuses.deleted_root_error() from None
-            if lookup is not None and not self.caches_absence:
+            if lookup is not None and not self.is_nocto:
                 parent.lookup_s = 0.0  # a listing cannot answer for an absent name, so `_listing` must not count this
                 self.retries.check_path(lookup, parent, asked_s, parent_path, name=name)
             if isinstance(error, errors.Conflict):
@@ -176,7 +176,7 @@ class Names:
         node = self._nodes[header.node]
         asked_s = time.monotonic()
         status = self._statuses.fetch(node)
-        if not self.caches_absence:
+        if not self.is_nocto:
             path = status.path if status.link_count else ""
             self.retries.check_path(header, node, asked_s, path, link=status.link)
         return (status.link,)

@@ -237,7 +237,7 @@ class OpenContents:
         else:
             content = self._contents.get(node) or self._resume(node, note.status, recovered)
         content.resume_writers(note.writers)
-        content.take_in(note.status)  # this handle may have been opened at a later revision than the others
+        content.update_unchecked(note.status)  # this handle may have been opened at a later revision than the others
         content.user_count += 1
         return content
 

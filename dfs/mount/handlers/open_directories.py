@@ -8,7 +8,7 @@ those of each entry need a further test (`is_listed_current`).
 The offset of an entry is a hash of its name, and means "continue after this name". Hashes start at `HASHED`. The
 offsets up to `DOTS` belong to "." and "..", and the last entry has `END`.
 
-The kernel may cache a listing only with the mount option `nocto` (`Names.caches_absence`), because it answers from that
+The kernel may cache a listing only with the mount option `nocto` (`Names.is_nocto`), because it answers from that
 cache even after `rewinddir`, without a request.
 """
 
@@ -116,7 +116,7 @@ class OpenDirectories:
     def _open(self, header: k.Header, _body: k.Body) -> tuple[bytes, ...]:
         node = self._nodes[header.node]
         now_s = time.monotonic()
-        if not self._names.caches_absence:  # without `nocto`
+        if not self._names.is_nocto:
             # Raise ESTALE if an outdated dentry has led here, and another directory has the path now.
             self._names.retries.check_path(header, node, now_s)
         handle = self._handover.new_handle()
@@ -127,7 +127,7 @@ class OpenDirectories:
         # keep what it has cached since `listed_s`, if that is recent and the feed has not reported this node since.
         freshness = self._nodes.freshness
         reply_flags = 0
-        if not node.is_in_trash and self._names.caches_absence and freshness.is_tracked(now_s):
+        if not node.is_in_trash and self._names.is_nocto and freshness.is_tracked(now_s):
             reply_flags = k.OPEN_CACHE_DIRECTORY
             if freshness.is_tracked(node.listed_s, node) and now_s - node.listed_s < LISTED_S:
                 reply_flags |= k.OPEN_KEEP_CACHE

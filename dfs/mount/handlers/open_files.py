@@ -217,7 +217,7 @@ class OpenFiles:
         """Retry the commit of a file that the cluster has refused for lack of room."""
         content = self._contents.get(node)
         if content is not None and not self.background_commits.drop_if_deleted(content):
-            content.retry()
+            content.commit_for_other()
 
     def failed_paths(self) -> list[str]:
         """Return the cluster paths of the files whose last commit has failed."""

@@ -85,9 +85,9 @@ class OpenHandles:
             if file is None:
                 return None
             content = file.content
-            # `described` keeps the file's S3 metadata while it is being written, so it ends with the last writer.
-            if content.described and (content.user_count == 1 or not self.writers(content)):
-                content.described = None
+            # `metadata_status` keeps the file's S3 metadata while it is being written, so it ends with the last writer.
+            if content.metadata_status and (content.user_count == 1 or not self.writers(content)):
+                content.metadata_status = None
             return file
 
     def remove_after_unmount(self, handle: int) -> OpenFile | None:
@@ -123,12 +123,12 @@ class OpenHandles:
         with self._lock:
             writers = self.writers(content)
             if not writers:
-                content.described = None
+                content.metadata_status = None
             for handle, file in writers.items():
                 note = HandleNote(
                     node=content.node.id,
                     flags=_writer_flags(file),
-                    status=content.described or content.status,
+                    status=content.metadata_status or content.status,
                     writers=content.writers.ids,
                     is_stale=content.is_stale,
                 )

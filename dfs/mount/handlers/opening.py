@@ -244,7 +244,7 @@ class OpenRequests:
 
         # Step 4: add the handle.
         reply_flags = self._choose_caching(content, flags, status, revision)
-        node.pages_s = asked_s
+        node.pages_confirmed_s = asked_s
         if reply_flags & k.OPEN_DIRECT_IO:
             flags |= os.O_DIRECT
         # If the kernel drops its pages, they count as having `revision` only from the first use of the handle on.

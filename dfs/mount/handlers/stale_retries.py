@@ -166,7 +166,7 @@ class StaleRetries:
         replacement_path = _replacement_path(node)
         if not self._would_retry_help(caller, replacement_path, link):
             return
-        use = _PathUse(node=node.id, name=name, invalidated_s=outdated.unnamed_s, is_refused=True)
+        use = _PathUse(node=node.id, name=name, invalidated_s=outdated.dentry_invalidated_s, is_refused=True)
         if self._accept_as_retry(caller, use, node, path):
             return
 
@@ -200,15 +200,15 @@ class StaleRetries:
     def _find_outdated_dentry(self, node: Node, path: str, asked_s: float) -> Node | None:
         """Return the node or ancestor whose outdated dentry may have led a request to `node`, which is now at `path`.
 
-        `unnamed_s` is when the invalidation of a node's dentry was first queued, here or by the change feed. It is
-        infinite before that, and again after each lookup that finds the node (`NodeTable.refer`).
+        `dentry_invalidated_s` is when the invalidation of a node's dentry was first queued, here or by the change feed.
+        It is infinite before that, and again after each lookup that finds the node (`NodeTable.refer`).
         """
         if path == node.cached_path():
             return None
         if path and path == node.validated:  # an earlier request has been accepted at this path
             return None
         outdated = self._invalidate_lost_name(node)
-        if outdated is not None and outdated.unnamed_s >= asked_s - INVALIDATED_WITHIN_S:
+        if outdated is not None and outdated.dentry_invalidated_s >= asked_s - INVALIDATED_WITHIN_S:
             return outdated
         # The kernel has no outdated dentry, or has long dropped it. So the caller has reached the node in another way,
         # for example as its working directory. That needs no further check until the node moves again.
@@ -222,7 +222,7 @@ class StaleRetries:
                 break
             status = self._status(ancestor.parent.entry_path(ancestor.name))
             if status is None or status.inode != ancestor.inode:
-                ancestor.unnamed_s = min(ancestor.unnamed_s, time.monotonic())
+                ancestor.dentry_invalidated_s = min(ancestor.dentry_invalidated_s, time.monotonic())
                 self._expire(ancestor.parent, ancestor.name)
                 return ancestor
         return None
@@ -244,8 +244,8 @@ class StaleRetries:
         last_use = self._table.take_path_use(caller.pid)
         if last_use is not None and use.is_retry_of(last_use):
             return True
-        # During this check, another thread may have looked up the new name. That resets `unnamed_s`, so a retry would
-        # not match above. It also corrects the cached path, so the caller's path no longer counts as stale.
+        # During this check, another thread may have looked up the new name. That resets `dentry_invalidated_s`, so a
+        # retry would not match above. It also corrects the cached path, so the caller's path no longer counts as stale.
         return path == node.cached_path()
 
     def _current_path(self, node: Node) -> str:

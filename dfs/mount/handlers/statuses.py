@@ -13,7 +13,7 @@ cached (dfs.mount.cache.freshness). Besides `is_tracked`, there are three tests:
 - `is_current`: a reply that is still in a cache may be used, because the feed would have removed an outdated one.
 
 With each reply, the node also keeps its `acls` and `inherited_gid`, from which new entries inherit. The methods named
-after ACLs cover both fields, and `node.attributes_s` is their `asked_s`.
+after ACLs cover both fields, and `node.acls_s` is their `asked_s`.
 """
 
 import stat
@@ -156,11 +156,11 @@ class Statuses:
         return node
 
     def _has_valid_acls(self, node: Node) -> bool:
-        return self._freshness.is_undisturbed(node.attributes_s, node)
+        return self._freshness.is_undisturbed(node.acls_s, node)
 
     def _record_acls_time(self, node: Node, asked_s: float) -> None:
         if self._freshness.is_latest(asked_s, node):
-            node.attributes_s = max(node.attributes_s, asked_s)
+            node.acls_s = max(node.acls_s, asked_s)
 
     # --- a deleted root -------------------------------------------------------------------------------------
 
@@ -240,7 +240,7 @@ class Statuses:
         else:
             node = self._nodes.add_unnamed(parent, status, asked_s)
         node.no_xattrs_s = NEVER if status.xattrs else asked_s
-        node.attributes_s = asked_s
+        node.acls_s = asked_s
         self._nodes.cache(node, status, asked_s)
         attributes = self._attributes(node, status)
         return k.entry(node.id, attributes, self._valid_s(node, status, asked_s, parent)), node

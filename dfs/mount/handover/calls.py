@@ -131,10 +131,8 @@ def _signature(message: m.Message) -> tuple[object, ...]:
     """
     # One write of several merged regions has the same offset as a write of the first alone, but another length.
     length = sum(extent.length for extent in message.extents) if isinstance(message, m.WriteRange) else 0
-    # An earlier release renames a file to itself to seal its appended records. That must not match a real rename.
-    is_seal = isinstance(message, m.Rename) and message.source == message.target
     fields = [getattr(message, name, None) for name in _MATCHED_FIELDS]
-    return type(message), length, is_seal, *fields
+    return type(message), length, *fields
 
 
 def _updated_for_retry(sent: m.Message, wanted: m.Message) -> m.Message:

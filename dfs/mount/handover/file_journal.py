@@ -39,7 +39,7 @@ class RecoveredFile(NamedTuple):
     frozen: DirtyRanges | None  # the changes that a commit was sending, if there was one
     dirty: DirtyRanges  # the later changes, which apply on top of `frozen`
     appended: bytes  # the data of O_APPEND writes, for which the masters choose the offset
-    replayed_size: int  # bytes of `appended` that were being committed
+    sending_size: int  # bytes of `appended` that were being committed
     records: list[Record]  # for `FileJournal.resume`
 
 
@@ -226,10 +226,10 @@ def _replay(state_record: Record, changes: list[Record]) -> RecoveredFile:
     frozen: DirtyRanges | None = None
     dirty = DirtyRanges(state.status.size)
     appended = bytearray()
-    replayed_size = 0
+    sending_size = 0
     for record in changes:
         if record.kind == SENDING:
-            replayed_size = len(appended)
+            sending_size = len(appended)
             if dirty.is_dirty:
                 frozen = dirty
                 dirty = DirtyRanges(frozen.size)
@@ -248,7 +248,7 @@ def _replay(state_record: Record, changes: list[Record]) -> RecoveredFile:
         frozen=frozen,
         dirty=dirty,
         appended=bytes(appended),
-        replayed_size=replayed_size,
+        sending_size=sending_size,
         records=[state_record, *changes],
     )
 

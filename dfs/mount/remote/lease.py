@@ -47,24 +47,24 @@ class OpenFileLease:
         self._masters_may_retain = False  # their last list of retained files from this mount may not be empty
         self._reported_deleted: set[int] = set()  # the inodes of the deleted open files at the last report
 
-    def start(self, *, is_renewed: bool) -> None:
+    def start(self, *, is_successor: bool) -> None:
         """Start the background thread.
 
-        `is_renewed` is False in a daemon that takes over from another. It renews the lease immediately, and assumes
-        that the masters retain files for its predecessor.
+        A daemon that takes over from another (`is_successor`) renews the lease immediately, and assumes that the
+        masters retain files for its predecessor.
         """
-        self._masters_may_retain = not is_renewed
-        pause_s = RENEW_S if is_renewed else 0.0
+        self._masters_may_retain = is_successor
+        pause_s = 0.0 if is_successor else RENEW_S
         threading.Thread(target=self._run, args=(pause_s,), name="dfs-mount-lease", daemon=True).start()
 
-    def close(self) -> None:
+    def stop_renewing(self) -> None:
         """Stop renewing. Unlike after `end`, the masters keep the retained files."""
         self._has_ended.set()
         self._wakeup.set()
 
     def end(self) -> None:
         """Stop renewing, and withdraw the retained files, so that the masters release them when the lease expires."""
-        self.close()
+        self.stop_renewing()
         if self._reporting.acquire(timeout=END_TIMEOUT_S):
             try:
                 with suppress(DfsError):  # the masters retain files only for a limited time anyway

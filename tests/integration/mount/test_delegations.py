@@ -87,7 +87,7 @@ class Mount(Machine):
         if (thread := old._holder._delegate._thread) is not None:
             thread.join()
         old._feed.close()
-        old._lease.close()
+        old._lease.stop_renewing()
         old._locks.close()
         self.client, self.is_cut_off = None, False  # type: ignore[assignment]
         client.close()

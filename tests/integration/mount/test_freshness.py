@@ -108,7 +108,9 @@ def test_a_gap_keeps_the_pages_of_an_unchanged_file(deaf):
     deaf.ask(k.Read(deaf.open(node), 0, 4))
     gap_s = time.monotonic()
     report(deaf, node, "gap")
-    wait_until(lambda: pages_dropped(deaf, node) or deaf.filesystem._nodes[node].pages_s > gap_s, 30, "it is checked")
+    wait_until(
+        lambda: pages_dropped(deaf, node) or deaf.filesystem._nodes[node].pages_confirmed_s > gap_s, 30, "it is checked"
+    )
     assert not pages_dropped(deaf, node)
 
 
@@ -148,7 +150,7 @@ def test_pages_that_may_have_raced_with_a_direct_write_are_dropped(deaf):
     node = deaf.put("raced", b"old")
     reader, writer = deaf.open(node, os.O_RDONLY), deaf.open(node, os.O_WRONLY)
     deaf.ask(k.Read(reader, 0, 3))
-    deaf.filesystem._nodes[node].paged_s = float("inf")  # however slow this machine is
+    deaf.filesystem._nodes[node].last_page_read_s = float("inf")  # however slow this machine is
     deaf.write(writer, b"new")
     wait_until(lambda: pages_dropped(deaf, node), 30, "the pages are dropped")
 

@@ -401,7 +401,7 @@ def test_a_successor_stores_the_ctime_of_a_redundant_chmod(first: Server) -> Non
 
 def test_a_successor_invalidates_negative_dentries(first: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Freshness, "is_tracked", lambda *_: True)  # the change feed is up
-    first.filesystem._names.caches_absence = True  # as with `nocto`, or in an earlier release
+    first.filesystem._names.is_nocto = True  # as with `nocto`, or in an earlier release
     first.ask(k.MakeDirectory("d", 0o755, 0))
     node = first.node("d")
     assert not int.from_bytes(first.ask(k.Lookup("missing"), node)[:8], "little")

@@ -82,7 +82,7 @@ class Server:
         """Stop without committing or unlocking anything."""
         self.client.lock_holder._held.clear()
         self.filesystem._feed.close()  # otherwise it would poll until the test session ends
-        self.filesystem._lease.close()
+        self.filesystem._lease.stop_renewing()
         self.filesystem._grants.close()
         self.filesystem._files._background.shutdown()
         self.client.close()

@@ -75,7 +75,7 @@ def test_only_unrelated_changes_delay_the_next_poll(
 
     monkeypatch.setattr(following._has_ended, "wait", wait)
     following._run()
-    assert pauses == [feed.UNAFFECTED_PAUSE_S if is_paused else feed.RETRY_S]
+    assert pauses == [feed.UNRELATED_PAUSE_S if is_paused else feed.RETRY_S]
 
 
 def test_a_blocked_directory_does_not_delay_invalidations_in_another() -> None:

@@ -29,7 +29,7 @@ def changes_to_send(state: State, layers: Layers, access: NewAttributes | None, 
     return Changes(
         base=layers.base,
         ranges=layers.frozen,
-        attributes=layers.new if access is None else merged(layers.new, access),
+        attributes=layers.queued_attributes if access is None else merged(layers.queued_attributes, access),
         mtime_ns=layers.mtime_ns,
         history=state.history,
         yields=yields,

@@ -82,7 +82,7 @@ def may_undo_truncation(state: State, layers: Layers, saved: Savepoint, committe
     return is_only_change and is_nothing_stored
 
 
-def is_only_data_left(state: State, layers: Layers) -> bool:
+def is_cut_stored(state: State, layers: Layers) -> bool:
     """Return whether a commit has stored its cut before it failed, so that only writes within the file are dirty."""
     if not layers.dirty.is_dirty or has_uncommitted_cut(state, layers) or layers.is_in_flight:
         return False

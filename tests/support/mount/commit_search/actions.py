@@ -107,11 +107,13 @@ def _resize(world: World, size: int, *, is_immediate: bool) -> None:
 
 def _truncate(world: World, size: int, truncate: Callable[[], None]) -> None:
     """A truncation that fails may still remove the bytes that it was asked to remove. If it is undone, it must not."""
-    commit_count = world.commit.count
+    commit_count = world.commit.success_count
     try:
         truncate()
     except BaseException:
-        is_first_step_stored = world.commit.count > commit_count  # behind a hidden revision it takes two commits
+        is_first_step_stored = (
+            world.commit.success_count > commit_count
+        )  # behind a hidden revision it takes two commits
         if world.layers.size <= size or is_first_step_stored or world.content.is_stale:
             world.oracle.truncated(size)
         raise

@@ -72,7 +72,7 @@ class Buffers(NamedTuple):
             dirty=Ranges.of(layers.dirty, renaming),
             appended=bytes(layers.appended.data).translate(renaming),
             sending_size=layers.appended.sending_size,
-            new=without_time(layers.new),
+            new=without_time(layers.queued_attributes),
             hides_mtime=layers.hides_mtime,
             has_timer=bool(layers.dirty_since_s),
         )
@@ -84,7 +84,7 @@ class Buffers(NamedTuple):
         layers.dirty = self.dirty.build()
         layers.appended.data = bytearray(self.appended)
         layers.appended.sending_size = self.sending_size
-        layers.new = self.new
+        layers.queued_attributes = self.new
         layers.hides_mtime = self.hides_mtime
         layers.dirty_since_s = float(self.has_timer)
 

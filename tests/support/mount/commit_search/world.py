@@ -191,7 +191,7 @@ class World:
             frozen=old_layers.frozen,
             dirty=old_layers.dirty if old_layers.has_ranges else DirtyRanges(base.size),
             appended=bytes(old_layers.appended.data),
-            replayed_size=old_layers.appended.sending_size,
+            sending_size=old_layers.appended.sending_size,
             records=[_STATE_RECORD],
         )
         self._services.handover.is_outdated = is_outdated
