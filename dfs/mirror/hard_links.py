@@ -1,16 +1,24 @@
 """Plan the files that have hard links at the source, so that their names share one file at the target too. Pure.
 
-The planner collects the names of each such file while it walks the tree. Afterwards, each file takes three decisions:
+The planner collects the names of each such file while it walks the tree. A name is *matching* if the target already has
+the wanted content and attributes there, apart from its *stamps*. These are the extended attributes `STAMP_XATTR` and
+`PAST_XATTR`, which identify a version in a versioned directory (dfs.net.stamps). Each name has its own.
 
-1. Are these all the names that matter? A comparison with the *base*, the snapshot that both clusters have, shows only
-   the names that have changed. If it may have missed one, the pull must compare the whole tree afterwards.
-2. Can a file of the target be kept? It must have the wanted content, and must not stand for another file of the source.
-   If there is none, the file is written under its first name. That too can call for a comparison of the whole tree.
-3. Which names need a `LINK`? Those that do not lead to the kept or written file, and those whose *stamps* differ. These
-   are the extended attributes `STAMP_XATTR` and `PAST_XATTR`, which identify a version in a versioned directory
-   (dfs.net.stamps). Each name has its own, and a `LINK` sets them.
+After the walk, each file gets its steps:
 
-A name is *matching* if the target already has the wanted content and attributes there, apart from the stamps.
+1. A matching file of the target is kept, unless it stands for another file of the source. If there is none, the file is
+   written under its first name.
+2. Each name that does not lead to that file, or whose stamps differ, gets a `LINK`, which also sets the stamps.
+
+A plan with a *base*, the snapshot that both clusters have, sees only the names that have changed since then. If it may
+have missed a name, it sets `needs_full_comparison`, and the pull follows it with a plan that compares the whole tree.
+There are three such cases. In each example, `a` and `b` are one file at the source, and the plan sees only `a`:
+
+- The file is unchanged, and `a` is new, because its directory was moved into the mirrored one. See
+  `_may_have_missed_names`.
+- An interrupted pull has set new stamps on `a`. Writing `a` gives it a new file, and leaves `b` with the old one. See
+  `_write_may_split_file`.
+- Only the target has changed `a`. The planner detects this case, and sets the flag instead of calling `add`.
 """
 
 from collections import defaultdict
@@ -32,7 +40,7 @@ class HardLinks:
         self._is_base_partial = is_base_partial  # the target's copy of the base lacks some entries
         self._names: defaultdict[int, list[FileName]] = defaultdict(list)  # by the source's inode
         self._claimed_inodes: set[int] = set()  # of the target; each is kept for one file of the source
-        self.needs_full_comparison = False  # only a plan without a base can find all names of some file
+        self.needs_full_comparison = False  # see the three cases in the module's docstring
 
     def add(self, name: FileName) -> None:
         self._names[name.wanted.status.inode].append(name)
@@ -56,9 +64,7 @@ class HardLinks:
             file_path = kept[0].path
             correct_paths = {name.path for name in kept if name.is_current}
         else:
-            # Suppose that `a` and `b` are one file, and that an interrupted pull has set new stamps on `a`. Only `a`
-            # then differs from the base. The write gives it a new file, to which only a full comparison can link `b`.
-            if len(names) < source_file.link_count and any(map(_may_be_restamped, matching)):
+            if _write_may_split_file(source_file, names, matching):
                 self.needs_full_comparison = True
             yield cheapest_write(names, self._base_name)
             file_path = names[0].path
@@ -69,20 +75,20 @@ class HardLinks:
                 yield _link(name, file_path, source_file)
 
     def _may_have_missed_names(self, source_file: FileStatus, names: Sequence[FileName]) -> bool:
-        """Return whether a file may have other names that the comparison with the base did not show.
-
-        If the file has changed since the base, the comparison shows every name that it has in the mirrored directory.
-        The rest of its link count is then due to names outside, which do not matter. But an unchanged file shows only
-        under its new names: for example, those in a directory that was moved in. In doubt, the result is True, which
-        costs only time.
-        """
+        """Return whether a file may have other names in the mirrored directory. A needless True costs only time."""
         if not self._base_name or len(names) >= source_file.link_count:
             return False
+        # A file that has changed since the base shows under all its names in the mirrored directory. The rest of its
+        # link count is then due to names outside, which do not matter. An unchanged file shows only under new names.
+        return not self._has_certainly_changed(source_file, names)
+
+    def _has_certainly_changed(self, source_file: FileStatus, names: Sequence[FileName]) -> bool:
+        """Return whether the file itself, and not only one of its paths, is known to have changed since the base."""
         if any(name.has_base_inode for name in names):
-            return False  # this name is not new, so the comparison shows it because the file itself has changed
+            return True  # this name is not new, so only a change of the file can have made it show
         if self._is_base_partial:
-            return True  # the names that the base lacks show even if the file is unchanged
-        return source_file.ctime_us <= self._base_us  # the file may be unchanged
+            return False  # the names that the base lacks show even if the file is unchanged
+        return source_file.ctime_us > self._base_us
 
     def _kept_with_base(self, matching: Sequence[FileName]) -> list[FileName]:
         """Return those of the matching names that lead to the file to keep, or none."""
@@ -113,9 +119,12 @@ def _matches_except_for_stamps(name: FileName) -> bool:
     return name.intact is not None and is_equal(without_stamps(name.intact), without_stamps(name.wanted))
 
 
-def _may_be_restamped(name: FileName) -> bool:
-    """Return whether an interrupted pull may have set the stamps of a matching name, and left its other links alone."""
-    return name.has_base_inode and _target_file(name).link_count > 1
+def _write_may_split_file(source_file: FileStatus, names: Sequence[FileName], matching: Sequence[FileName]) -> bool:
+    """Return whether writing a file anew may leave names that the plan does not see linked to the target's old file."""
+    if len(names) >= source_file.link_count:
+        return False
+    # A matching name that the base already had may show only because an interrupted pull has set its stamps.
+    return any(name.has_base_inode and _target_file(name).link_count > 1 for name in matching)
 
 
 def _target_file(name: FileName) -> FileStatus:

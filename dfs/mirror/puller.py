@@ -11,6 +11,7 @@ original (dfs.mirror.verification). A *repair* is a further series of attempts t
 from collections.abc import Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from typing import Final
 
 from msgspec.structs import asdict, replace
@@ -173,6 +174,14 @@ class _Settings:
         return replace(retention, **self.retention), self.max_age_s or max_age_s
 
 
+class _Suspicion(Enum):
+    """Whether the mirror is suspect at the end of a series of attempts, and since when."""
+
+    NONE = auto()
+    NEW = auto()  # the last attempt has made it suspect, because the target's masters know of damaged files
+    INHERITED = auto()  # it was already suspect before that attempt, so the damage may be in any file
+
+
 @dataclass(frozen=True, slots=True)
 class _Damage:
     """The files that a repair replaces."""
@@ -210,8 +219,7 @@ class _Puller:
         self._source_name = f"{source.client.access.cluster}:{source.directory}"
         self._result = PullResult()
         self._forced_serial = 0  # `force` applies only to the mirror's state with this serial, not to a later promotion
-        self._was_suspect = False  # the mirror, before the last attempt
-        self._is_suspect = False  # the mirror, after the last attempt
+        self._suspicion = _Suspicion.NONE  # valid after a `_pull` that is not a repair
         self._omissions = Omissions()  # of the last attempt
 
     def prepare(self, *, force: bool) -> None:
@@ -240,7 +248,7 @@ class _Puller:
         source_history = self._pull()
         unverified: dict[str, errors.DfsError] = {}
         try:
-            if verify or self._is_suspect:
+            if verify or self._suspicion is not _Suspicion.NONE:
                 source_history, unverified = self._verify_and_repair(source_history)
         except errors.Fenced:
             raise  # this pull no longer controls the mirror, so it must not remove snapshots
@@ -344,8 +352,7 @@ class _Puller:
             source_history = self._source_history()
             target_history = self._target_history()
             _require_verified_state(series, target_history)
-            self._was_suspect = target_history.is_suspect
-            self._is_suspect = target_history.is_suspect
+            self._suspicion = _Suspicion.INHERITED if target_history.is_suspect else _Suspicion.NONE
             self._keep_lost(source_history, target_history)
 
             intermediate = _next_intermediate(series, source_history, target_history)
@@ -418,8 +425,8 @@ class _Puller:
         try:
             result.snapshot = attempt.run(origin)
             result.is_new = True
-            if attempt.has_damage:
-                self._is_suspect = True
+            if attempt.has_damage:  # set only if the mirror was not suspect yet
+                self._suspicion = _Suspicion.NEW
         finally:
             result.change_count += attempt.change_count
             result.received_size += self._reader.received_size - received_before
@@ -465,10 +472,12 @@ class _Puller:
             )
             differing = frozenset(verification.run(self._omissions))
             result.differences = tuple(sorted(differing.union(result.differences)))
-            if not differing and not self._is_suspect:
+            if not differing and self._suspicion is _Suspicion.NONE:
                 return source_history, verification.unreadable
-            # Damage that an earlier pull has found may be in the entries that could not be compared this time.
-            unverified = [*verification.unreadable, *self._omissions.errors] if self._was_suspect else []
+            unverified: list[str] = []
+            if self._suspicion is _Suspicion.INHERITED:
+                # The damage that was found earlier may be in the entries that could not be compared this time.
+                unverified = [*verification.unreadable, *self._omissions.errors]
             damage = _Damage(result.snapshot, differing, frozenset(unverified))
             try:
                 return self._pull(damage), verification.unreadable
