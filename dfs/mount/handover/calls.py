@@ -13,6 +13,9 @@ and builds a `Rename` with a new call ID. The journal sends the recorded message
 success of the first rename instead of ENOENT.
 
 A *deferred* call is one that write-back has queued and answered locally (dfs.mount.write_back).
+
+The recorded calls of an operation have one owner at a time: `_Operation` while an attempt runs, and `_Unfinished`
+between attempts. `CallJournal` sends and records the calls of each thread's current operation.
 """
 
 import threading
@@ -60,62 +63,151 @@ class _Call:
     was_resent: bool = False  # see `RESENT`
 
 
+class _Unfinished:
+    """The records of the operations that wait for a replay. An operation takes its records out when it starts again."""
+
+    def __init__(self, records: Records, found: list[Record], queue_end: int) -> None:
+        self._records = records
+        self._calls: defaultdict[int, list[_Call]] = defaultdict(list)  # by operation
+        self._begun = {record.key: record for record in found if record.kind == BEGUN}
+        replies = {record.key: record for record in found if record.kind == REPLY}
+        for record in found:
+            if record.kind == CALL:
+                self._calls[record.key].append(_recovered_call(record, replies.get(record.slot)))
+            elif record.kind == DEFERRED:
+                if record.extra < queue_end:
+                    self._calls[record.key].append(_recovered_deferred_call(record))
+                else:
+                    records.drop([record.slot])
+
+    @property
+    def keys(self) -> set[int]:
+        return {*self._calls, *self._begun}
+
+    def put_calls(self, key: int, calls: list[_Call]) -> None:
+        self._calls[key] = calls
+
+    def take_calls(self, key: int) -> list[_Call]:
+        return self._calls.pop(key, [])
+
+    def take_begun(self, key: int) -> Record | None:
+        return self._begun.pop(key, None)
+
+    def forget(self, key: int) -> None:
+        for call in self.take_calls(key):
+            self._records.drop(call.slots)
+        if (begun := self.take_begun(key)) is not None:
+            self._records.drop([begun.slot])
+
+
 class _Operation:
-    """One attempt at an operation, as a context in which the calls of a thread are recorded.
+    """One attempt at an operation. From `__enter__` to `__exit__`, it owns the recorded calls of the operation.
 
     A first attempt only adds calls to `sent`. A replay starts with the recorded calls in `pending`, and moves each to
-    `sent` when it repeats it.
+    `sent` when it repeats it. Other classes only read these two lists.
     """
 
-    __slots__ = ("_is_resent_by_kernel", "_journal", "_outer", "is_last_replayed", "key", "pending", "sent", "slots")
+    __slots__ = (
+        "_is_last_replayed",
+        "_is_resent_by_kernel",
+        "_local",
+        "_outer",
+        "_records",
+        "_slots",
+        "_unfinished",
+        "key",
+        "pending",
+        "sent",
+    )
 
-    def __init__(self, journal: CallJournal, key: int, *, is_resent: bool) -> None:
-        self._journal = journal
+    def __init__(
+        self, key: int, records: Records, unfinished: _Unfinished, local: _PerThread, *, is_resent: bool
+    ) -> None:
         self.key = key
-        self._is_resent_by_kernel = is_resent
-        self._outer: _Operation | None = None  # the operation in which this one is nested
-        self.is_last_replayed = False  # the last call got its reply in an earlier attempt
         self.pending: list[_Call] = []  # the calls of earlier attempts that this one has not repeated yet
         self.sent: list[_Call] = []  # the calls of this attempt, whether new or repeated
-        self.slots: list[int] = []  # of all its records
+        self._records = records
+        self._unfinished = unfinished
+        self._local = local
+        self._is_resent_by_kernel = is_resent
+        self._outer: _Operation | None = None  # the operation in which this one is nested
+        self._is_last_replayed = False  # the last call got its reply in an earlier attempt
+        self._slots: list[int] = []  # of all its records
 
     def __enter__(self) -> int:
-        self._outer = self._journal.begin(self)
-        return self._journal.count_attempt(self) if self._is_resent_by_kernel else 0
+        """Take over the calls of earlier attempts, and become this thread's current operation."""
+        if calls := self._unfinished.take_calls(self.key):
+            self.pending = calls
+            self._slots = [slot for call in calls for slot in call.slots]
+        self._outer = self._local.operation
+        self._local.operation = self
+        return self._count_attempt() if self._is_resent_by_kernel else 0
 
     def __exit__(self, error_type: object, *_error: object) -> None:
-        self._journal.end(self, self._outer, has_failed=error_type is not None)
+        """Drop the records, unless this is a failed commit with an unanswered call, which a retry must replay."""
+        self._local.operation = self._outer
+        if error_type is not None and self.key & COMMIT and self.is_unanswered:
+            self._unfinished.put_calls(self.key, self.sent + self.pending)
+        elif self._slots:
+            self._records.drop(reversed(self._slots))  # replies first: if the daemon dies, the call is resent
+
+    def _count_attempt(self) -> int:
+        """Record that one more daemon has started the operation; return how many did before."""
+        begun = self._unfinished.take_begun(self.key)
+        count = 1 if begun is None else begun.extra + 1  # the first daemon does not record its attempt
+        slot = self._records.put(BEGUN, self.key, count)
+        self._slots = [slot, *self._slots]
+        if begun is not None:
+            self._records.drop([begun.slot])
+        return count
 
     def take(self, message: m.Message) -> _Call | None:
         """Move the first pending call that `message` repeats to `sent`, and return it."""
         for index, call in enumerate(self.pending):
             if _signature(call.message) == _signature(message):
                 self.sent.append(call)
-                self.is_last_replayed = call.reply is not None
+                self._is_last_replayed = call.reply is not None
                 return self.pending.pop(index)
         return None
 
-    def add(self, message: m.Message, slot: int) -> _Call:
-        """Add a new call whose record is in `slot`."""
-        call = _Call(message, None, [slot])
-        self.is_last_replayed = False
+    def add(self, message: m.Message, slot: int, reply: m.Message | None = None) -> _Call:
+        """Add a new call whose record is in `slot`. Only a deferred call already has its reply."""
+        call = _Call(message, reply, [slot])
+        self._is_last_replayed = False
         self.sent.append(call)
-        self.slots.append(slot)
+        self._slots.append(slot)
         return call
 
-    def remove(self, call: _Call) -> list[int]:
-        """Remove a call that had no effect; return its slots."""
+    def add_reply(self, call: _Call, reply: m.Message, slot: int) -> None:
+        """Add the reply to a call. Its record is in `slot`."""
+        call.reply = reply
+        call.slots = [*call.slots, slot]
+        self._slots.append(slot)
+
+    def discard(self, call: _Call) -> None:
+        """Remove a call that had no effect, and drop its record."""
         self.sent.remove(call)
-        self.slots.remove(call.slots[0])
-        return call.slots
+        self._slots.remove(call.slots[0])
+        self._records.drop(call.slots)
 
     @property
-    def is_refused(self) -> bool:
+    def is_unanswered(self) -> bool:
+        """Whether this attempt, which has failed, does not know the outcome of one of the operation's calls.
+
+        That is so if a call has no reply. It is also so if a replay has failed before it has repeated all recorded
+        calls, unless it has failed because the masters refused a call.
+        """
+        if any(call.reply is None for call in self.sent):
+            return True
+        return bool(self.pending) and not self._is_refused
+
+    @property
+    def _is_refused(self) -> bool:
         """Whether the masters have refused the last call.
 
         A replayed error does not count, because the earlier attempt went on after it.
         """
-        if not self.sent or self.is_last_replayed:
+        if not self.sent or self._is_last_replayed:
             return False
         return isinstance(self.sent[-1].reply, m.ErrorReply)
 
@@ -181,24 +273,14 @@ class CallJournal(Interceptor):
         """
         self._records = records
         self._local = _PerThread()
-        self._calls_to_replay: defaultdict[int, list[_Call]] = defaultdict(list)  # by operation; `begin` takes them
-        self._begun_records = {record.key: record for record in found if record.kind == BEGUN}
-        replies = {record.key: record for record in found if record.kind == REPLY}
-        for record in found:
-            if record.kind == CALL:
-                self._calls_to_replay[record.key].append(_recovered_call(record, replies.get(record.slot)))
-            elif record.kind == DEFERRED:
-                if record.extra < queue_end:
-                    self._calls_to_replay[record.key].append(_recovered_deferred_call(record))
-                else:
-                    records.drop([record.slot])
+        self._unfinished = _Unfinished(records, found, queue_end)
 
     # --- operations -----------------------------------------------------------------------------------------
 
     @property
     def keys(self) -> set[int]:
         """The operations that an earlier daemon left unfinished."""
-        return {*self._calls_to_replay, *self._begun_records}
+        return self._unfinished.keys
 
     def recording(self, key: int, *, is_resent: bool = False) -> AbstractContextManager[int]:
         """Record this thread's calls for the operation `key` until the block ends.
@@ -206,7 +288,7 @@ class CallJournal(Interceptor):
         `is_resent` is for a FUSE request that the kernel has resent. The block then gets the number of earlier daemons
         that started the request, and otherwise 0.
         """
-        return _Operation(self, key, is_resent=is_resent)
+        return _Operation(key, self._records, self._unfinished, self._local, is_resent=is_resent)
 
     @contextmanager
     def unrecorded(self) -> Iterator[None]:
@@ -222,57 +304,18 @@ class CallJournal(Interceptor):
         finally:
             self._local.operation = operation
 
-    def begin(self, operation: _Operation) -> _Operation | None:
-        """Make an operation this thread's current one; return the outer one."""
-        if operation.key in self._calls_to_replay:
-            operation.pending = self._calls_to_replay.pop(operation.key, [])
-            operation.slots = [slot for call in operation.pending for slot in call.slots]
-        outer = self._local.operation
-        self._local.operation = operation
-        return outer
-
-    def count_attempt(self, operation: _Operation) -> int:
-        """Record that one more daemon has started an operation; return how many did before."""
-        begun = self._begun_records.pop(operation.key, None)
-        count = 1 if begun is None else begun.extra + 1  # the first daemon does not record its attempt
-        slot = self._records.put(BEGUN, operation.key, count)
-        operation.slots = [slot, *operation.slots]
-        if begun is not None:
-            self._records.drop([begun.slot])
-        return count
-
-    def end(self, operation: _Operation, outer: _Operation | None, *, has_failed: bool) -> None:
-        """Drop the records of a finished operation. Keep those of a commit with an unanswered call for a replay."""
-        is_unanswered = has_failed and self.is_unanswered
-        self._local.operation = outer
-        if operation.key & COMMIT and is_unanswered:
-            self._calls_to_replay[operation.key] = operation.sent + operation.pending
-        elif operation.slots:
-            self._records.drop(reversed(operation.slots))  # replies first: if the daemon dies, the call is resent
-
     def forget(self, keys: Iterable[int]) -> None:
         """Drop the records of operations that will not be replayed."""
         for key in keys:
-            for call in self._calls_to_replay.pop(key, ()):
-                self._records.drop(call.slots)
-            if (begun := self._begun_records.pop(key, None)) is not None:
-                self._records.drop([begun.slot])
+            self._unfinished.forget(key)
 
     # --- the current operation of this thread ---------------------------------------------------------------
 
     @property
     def is_unanswered(self) -> bool:
-        """Whether the current operation, which has failed, does not know the outcome of one of its calls.
-
-        That is so if a call has no reply. It is also so if a replay has failed before it has repeated all recorded
-        calls, unless it has failed because the masters refused a call.
-        """
+        """Whether the current operation, which has failed, does not know the outcome of one of its calls."""
         operation = self._local.operation
-        if operation is None:
-            return False
-        if any(call.reply is None for call in operation.sent):
-            return True
-        return bool(operation.pending) and not operation.is_refused
+        return operation is not None and operation.is_unanswered
 
     @property
     def last_status(self) -> FileStatus | None:
@@ -312,8 +355,7 @@ class CallJournal(Interceptor):
         if (operation := self._local.operation) is not None:
             body = _encode(((message.type_code, message), (reply.type_code, reply)))
             slot = self._records.put(DEFERRED, operation.key, index, body)
-            call = operation.add(message, slot)
-            call.reply = reply
+            operation.add(message, slot, reply)
 
     def take_deferred(self, message: m.Message) -> m.Message | None:
         """Return the recorded reply if a call repeats one that was answered locally."""
@@ -351,7 +393,7 @@ class CallJournal(Interceptor):
                 return self._send(send, operation, call, deadline)
             except DfsError as error:
                 if not error.may_have_happened:  # no master has applied it, so there is nothing to replay
-                    self._records.drop(operation.remove(call))
+                    operation.discard(call)
                 raise
 
         return journaled
@@ -385,7 +427,5 @@ class CallJournal(Interceptor):
         call.was_resent = (was_sent_before or was_resent) and isinstance(reply, m.ErrorReply)
         extra = reply.type_code | (RESENT if call.was_resent else 0)
         slot = self._records.put(REPLY, call.slots[0], extra, m.encode(reply))
-        call.reply = reply
-        call.slots = [*call.slots, slot]
-        operation.slots.append(slot)
+        operation.add_reply(call, reply, slot)
         return reply, was_resent
