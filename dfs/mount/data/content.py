@@ -5,15 +5,8 @@ It is what the handlers see of the file's layers (dfs.mount.buffers.layers), its
 and committed like any other. The *base* is the committed revision on which the uncommitted changes lie;
 dfs.mount.commit defines the other terms. Each `asked_s` is the time at which a status was requested from the masters.
 
-To bring the base up to date, call:
-
-| Method | If the caller | Requests |
-| --- | --- | --- |
-| `update` | has a status from the masters | Only if it reveals a conflict or a restore. It may then commit. |
-| `update_unchecked` | has a status that cannot reveal either | None |
-| `catch_up` | has called `update`, and needs the size to include that status | A commit, if changes are in the way |
-| `revalidate` | has no status | A lookup, and then as `update` |
-| `refresh` | has no status, and will read | One for the status and the first extents, and then as `update` |
+Other clients' changes arrive through `update`. It takes a status from the masters, checks it for a restore and for
+conflicts, and then moves the base to it if the uncommitted changes allow that. `update_unchecked` is that last step.
 
 The invariants of an open file, and where they are kept:
 
@@ -42,6 +35,7 @@ from dfs.mount.commit.lost_revisions import is_distant
 from dfs.mount.commit.services import Services
 from dfs.mount.commit.state import Phase, State
 from dfs.mount.data.following import Follower
+from dfs.mount.data.per_file_state import PerFileState
 from dfs.mount.data.reader import Reader
 from dfs.mount.data.recovery import restore_layers
 from dfs.mount.handover.file_journal import RecoveredFile
@@ -51,7 +45,7 @@ from dfs.mount.status import GONE, NO_REVISION, GrowingStatus, Revision, revisio
 from dfs.net.parts import FileStatus
 
 
-class Content:
+class Content(PerFileState):
     """An open file. Thread-safe. It starts from `status`, requested at `asked_s`; `file` has that revision."""
 
     def __init__(
@@ -69,18 +63,10 @@ class Content:
         self._follower = Follower(node, self.layers, self._reader, services.nodes.freshness, asked_s)
         self._located_s = time.monotonic()  # when the masters were last asked for the extents
         self.is_failure_reported = False  # a program got the error of a commit, and nothing was written since
-        self.granted_size = 0  # up to which the file may grow without a check of its quotas
-        # Only dfs.mount.handlers sets these. `OpenContents` guards `user_count`, and the others need no lock.
+        # dfs.mount.handlers sets these. `OpenContents` guards `user_count`, and the others need no lock.
         self.user_count = 0  # its handles and other users; `OpenContents` closes it after the last one
-        self.last_writer = 0, UNKNOWN  # the handle and the session of the last write that this daemon has received
-        self.is_writable = False  # it was opened for writing; a mapping can write after the close
         self.is_created = False  # the last open has created it for writing
         self.is_appended = False  # it was opened with O_APPEND
-        self.may_have_capability = True  # False once checked; an open for writing or a setxattr resets it
-        self.failed_chown = 0  # SET_UID and SET_GID, if their last change has failed; for `AttributeRequests`
-        # For dfs.mount.data.object_metadata
-        self.metadata_status: FileStatus | None = None  # with the S3 metadata that the open writers started from
-        self.written_size = 0  # since that status
 
     def get_commit(self) -> Commit:
         """Return the file's commit. The first call creates it, so that a file that is only read has none."""
@@ -223,6 +209,7 @@ class Content:
     ) -> Revision:
         """Apply a status that was requested at `asked_s`.
 
+        If the status reveals a conflict or a restore, this makes requests and may commit.
         Return the revision with which the kernel's caches can be compared, which is `NO_REVISION` if `has_changes`.
         `before` is the base at the time of the request. An even older status means that the masters were restored.
         `is_own` marks the reply to a change by this mount. Raise `Conflict` if the status is of another file.
@@ -265,44 +252,13 @@ class Content:
     def update_unchecked(
         self, status: FileStatus, asked_s: float = NEVER, before: FileStatus | None = None, *, is_own: bool = False
     ) -> Revision:
-        """Apply a status without any check. The arguments and the result are those of `update`."""
+        """Like `update`, for a status that cannot reveal a conflict or a restore. This makes no request."""
         with self._lock:
             if self.is_stale:
                 return NO_REVISION
             has_changes = self.layers.has_changes
             self._follower.update_unchecked(self._commit, status, asked_s, before=before, is_own=is_own)
             return NO_REVISION if has_changes else revision_of(status)
-
-    def catch_up(self, status: FileStatus) -> None:
-        """Commit the changes that have kept `update` from following `status`, so that the size includes its data.
-
-        A size up to `tried_size` needs no commit: a failed commit of this file may have stored that data, and the local
-        size includes it already.
-        """
-        if self._commit is None or revision_of(status) <= revision_of(self.layers.base):
-            return
-        if status.size > self._commit.state.history.tried_size:
-            self.commit()
-            self.update_unchecked(status)  # a replayed commit returns an earlier revision
-
-    def settle(self) -> None:
-        """Before a new change, finish a failed commit that another client has overtaken. This can change the size."""
-        later_revisions.settle(self.get_commit())
-
-    def refresh(self) -> FileStatus:
-        """Locate the current revision for reading, and return its status."""
-        return self._locate(0, 0).status
-
-    def revalidate(self) -> Revision:
-        """Make reads return the current revision. Return it, or `NO_REVISION` if it could not become the base."""
-        asked_s = time.monotonic()
-        status = self._client.lookup(self.node.path)
-        if revision_of(status) != revision_of(self.status) or isinstance(status, GrowingStatus):
-            status = self.refresh()
-        else:
-            self.update(status, asked_s)
-            self._nodes.cache(self.node, status, asked_s)
-        return revision_of(status) if revision_of(status) == revision_of(self.status) else NO_REVISION
 
     # --- a base that a restore or a rejection has lost ------------------------------------------------------
 
@@ -336,6 +292,21 @@ class Content:
     def is_located(self) -> bool:
         """Whether a read can start without asking the masters."""
         return self._reader.file is not None
+
+    def locate_current(self) -> FileStatus:
+        """Fetch the current status and the first extents in one request, call `update`, and return the status."""
+        return self._locate(0, 0).status
+
+    def revalidate(self) -> Revision:
+        """Make reads return the current revision. Return it, or `NO_REVISION` if it could not become the base."""
+        asked_s = time.monotonic()
+        status = self._client.lookup(self.node.path)
+        if revision_of(status) != revision_of(self.status) or isinstance(status, GrowingStatus):
+            status = self.locate_current()
+        else:
+            self.update(status, asked_s)
+            self._nodes.cache(self.node, status, asked_s)
+        return revision_of(status) if revision_of(status) == revision_of(self.status) else NO_REVISION
 
     def offer_prefetched(self, file: DfsFile | None) -> None:
         """Use a prefetched file if it has the base revision, and no later one is known."""
@@ -487,6 +458,22 @@ class Content:
         """Try to commit the appended data, so that it gets its offset."""
         if self.layers.appended.data:
             self.commit_quietly()
+
+    def commit_if_behind(self, status: FileStatus) -> None:
+        """Commit the changes that have kept `update` from following `status`, so that the size includes its data.
+
+        A size up to `tried_size` needs no commit: a failed commit of this file may have stored that data, and the local
+        size includes it already.
+        """
+        if self._commit is None or revision_of(status) <= revision_of(self.layers.base):
+            return
+        if status.size > self._commit.state.history.tried_size:
+            self.commit()
+            self.update_unchecked(status)  # a replayed commit returns an earlier revision
+
+    def settle(self) -> None:
+        """Before a new change, finish a failed commit that another client has overtaken. This can change the size."""
+        later_revisions.settle(self.get_commit())
 
     def end_append(self, thread: int) -> None:
         """Record that a thread's append is complete, so that no commit waits for further parts of it."""

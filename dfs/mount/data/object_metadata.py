@@ -1,27 +1,23 @@
 """Stores the S3 metadata that programs set as an extended attribute (dfs.client.object_metadata.portable).
 
-The attribute lets tools such as tar and rsync copy the metadata of an object together with its data. A value describes
-one content, and programs also copy it to other files, so it takes two separate tests:
+The attribute lets tools such as tar and rsync copy the metadata of an object together with its data. Its *value* has
+the headers and tags, and the size, ETag, name and mtime of the file that it was read from. Programs also copy it to
+unrelated files, so a value is always stored in three steps:
 
-- It is *verified*: its ETag and checksum are kept only if the file's bytes yield them.
-- It *applies* if the file is a copy of the original content, or an edited version. An edited version has the original's
-  name and another mtime (`portable.applies_to`).
+1. `_verify` reads the file, and keeps the ETag and the checksum only if its bytes yield them.
+2. `portable.applies_to` decides whether the file is the original: it has the same bytes, or it is an edited version,
+   with the same name and another mtime.
+3. `_send` stores the value as the file's S3 metadata if it applies, and otherwise as *inactive*: the attribute shows
+   it, but the S3 gateway does not.
 
-A value that applies becomes the file's metadata: as a `replacement` of whatever the file has, as an `addition` to a
-file that has none, or as a `renewal`, an addition that also makes the attribute read exactly as before a rewrite. Any
-other value is stored as `inactive`: the attribute shows it, but the S3 gateway does not.
+The masters remove the value at each change of the content, and a rename can change the result of step 2. The steps are
+therefore repeated for programs that do not set the attribute last:
 
-The masters remove S3 metadata at each change of the content, but programs need not set it last:
-
-- tar sets it on an empty file, and then writes. The masters store the value as `pending`, or as inactive if it does not
-  apply yet. The first commit removes either, so the value is also part of the status in the handover records of the
-  file's handles. It is judged and stored again when the written file is closed.
-- `rsync --inplace` rewrites a file and expects an attribute that was already right to remain. A file that is
-  completely rewritten with the same bytes therefore gets its metadata back when it is closed.
-- rsync and editors set it on a temporary file. A value that is inactive there is judged again when the file is renamed.
-
-For the first two cases, `Content.metadata_status` keeps the status that had the metadata while the file is being
-written.
+| Program | Its order | Repeated by |
+| --- | --- | --- |
+| tar | Creates an empty file, sets the attribute, writes | `closed`: `_store_early_value` |
+| `rsync --inplace` | Rewrites a file, and expects the attribute to remain | `closed`: `_restore_after_rewrite` |
+| rsync, editors | Write a temporary file, set the attribute, rename | `before_rename` |
 """
 
 import errno
@@ -63,59 +59,60 @@ class ObjectMetadata:
             content.commit()
         stored = self._client.core.entry(node.path, with_xattrs=True)
         # A writer may have seen the attribute, although a commit of its data has removed it since.
-        was_described = content is not None and content.metadata_status is not None
-        is_removed_by_commit = was_described and PORTABLE_XATTR not in dict(stored.xattrs)
+        is_remembered = content is not None and content.status_with_metadata is not None
+        is_removed_by_commit = is_remembered and PORTABLE_XATTR not in dict(stored.xattrs)
         is_s3_metadata = is_removed_by_commit or portable.is_converted(stored, encoded)
         if not is_s3_metadata:
             return False
         if encoded is None:
             raise PermissionError(errno.EPERM, os.strerror(errno.EPERM))
         value = portable.decode(encoded)
-        # With pending calls, a crashed daemon has already checked the flags, and may have made the change.
-        if flags and not self._calls.pending:
-            exists = PORTABLE_XATTR in portable.exported(stored)
-            if flags & XATTR_CREATE and exists:
-                raise AlreadyExists(f"extended attribute {PORTABLE_XATTR!r} already exists")
-            if flags & XATTR_REPLACE and not (exists or is_removed_by_commit):
-                raise NoAttribute(f"extended attribute {PORTABLE_XATTR!r} does not exist")
+        if flags and not self._calls.pending:  # else a crashed daemon has checked them, and may have made the change
+            _check_flags(flags, stored, is_removed_by_commit=is_removed_by_commit)
 
         status = self._seal_tail(node, content)
         verified = self._verify(node, status, value)
         if not portable.applies_to(value, verified, node.name, status.mtime_us):
             new = portable.inactive(value, verified, status.mtime_us)
         elif stat.S_ISREG(status.mode) and not status.size:
-            new = portable.pending(value)
+            new = portable.pending(value)  # also keeps the size and the digests of the data that may follow
         else:
-            new = portable.replacement(value, verified)
+            new = portable.replacement(value, verified)  # of any metadata that the file has
         status = self._send(node, content, new, status.version)
         if content is not None:
-            content.metadata_status = None  # so that `opened` remembers the new value instead
+            content.status_with_metadata = None  # so that `opened` remembers the new value instead
             self.opened(content, status)
         return True
 
+    # --- keeping the value while the file is written --------------------------------------------------------
+
     def opened(self, content: Content, status: FileStatus) -> None:
-        """Remember the metadata of a file that is opened for writing, unless an earlier writer has done so."""
-        if not status.xattrs or content.metadata_status is not None:
+        """Remember the metadata of a file that is opened for writing, unless an earlier writer has done so.
+
+        The first commit removes it from the masters, so `closed` needs this copy. The handover records of the file's
+        writers hold the same status for the next daemon.
+        """
+        if not status.xattrs or content.status_with_metadata is not None:
             return
-        if portable.has_metadata(status) or _pending_value(status):
-            content.metadata_status = status
+        if portable.has_metadata(status) or _early_value(status):
+            content.status_with_metadata = status
             content.written_size = 0
 
     def closed(self, content: Content) -> None:
-        """Give a committed file the metadata that was pending, or that a rewrite with the same bytes has removed."""
-        before = content.metadata_status
+        """Store the metadata that `opened` has remembered again, after the commit of the file's data."""
+        before = content.status_with_metadata
         status = content.status
         if before is None or not content.size:
             return
-        pending = _pending_value(before)
-        if pending is not None:
-            is_finished = self._store_pending(content, status, pending)
+        early_value = _early_value(before)
+        if early_value is not None:
+            is_finished = self._store_early_value(content, status, early_value)
         else:
             is_finished = self._restore_after_rewrite(content, status, before)
         if is_finished:
-            content.metadata_status = None
+            content.status_with_metadata = None
 
-    def _store_pending(self, content: Content, status: FileStatus, value: portable.Portable) -> bool:
+    def _store_early_value(self, content: Content, status: FileStatus, value: portable.Portable) -> bool:
         """Store a value that was set before the data was written. Return False if the next close must try again."""
         node = content.node
         with suppress(*GONE):  # other errors are reported, because the program has asked for this value
@@ -125,7 +122,7 @@ class ObjectMetadata:
                 return False
             verified = self._verify(node, status, value)
             if portable.applies_to(value, verified, node.name, status.mtime_us):
-                new = portable.addition(value, verified)
+                new = portable.addition(value, verified)  # the file has no metadata to replace
             else:
                 new = portable.inactive(value, verified, status.mtime_us)
             self._send(node, content, new, status.version)
@@ -146,9 +143,11 @@ class ObjectMetadata:
             verified = self._verify(node, status, value)
             if not portable.applies_to(value, verified, node.name, status.mtime_us):
                 self._send(node, content, portable.inactive(value, verified, status.mtime_us), status.version)
-            elif verified.md5:  # the bytes are the same
+            elif verified.md5:  # the bytes are the same, so the attribute must read exactly as before
                 self._send(node, content, portable.renewal(before, verified), status.version)
         return True
+
+    # --- renaming -------------------------------------------------------------------------------------------
 
     def before_rename(self, node: Node, content: Content | None, target: str) -> None:
         """Activate the inactive value of a file if it applies at the path `target`."""
@@ -159,7 +158,7 @@ class ObjectMetadata:
         verified = self._verify(node, status, value)
         applies = portable.applies_to(value, verified, paths.basename(target), status.mtime_us)
         if not applies:
-            with suppress(NotFound):
+            with suppress(NotFound):  # it also applies if it has the headers and tags of the file that is replaced
                 applies = portable.is_replacement(value, self._client.lookup(target))
         if applies:
             new = portable.replacement(value, verified)
@@ -170,6 +169,8 @@ class ObjectMetadata:
                 return
         with self._calls.unrecorded():  # a daemon that takes over derives this call from the file's state, or skips it
             self._send(node, content, new, status.version)
+
+    # --- requests to the cluster ----------------------------------------------------------------------------
 
     def _seal_tail(self, node: Node, content: Content | None) -> FileStatus:
         """Return the current status, after sealing the file's open tail, the chunk that takes record appends.
@@ -201,13 +202,22 @@ class ObjectMetadata:
         return status
 
 
+def _check_flags(flags: int, stored: FileStatus, *, is_removed_by_commit: bool) -> None:
+    """Raise as setxattr(2) does for `XATTR_CREATE` and `XATTR_REPLACE`."""
+    exists = PORTABLE_XATTR in portable.exported(stored)
+    if flags & XATTR_CREATE and exists:
+        raise AlreadyExists(f"extended attribute {PORTABLE_XATTR!r} already exists")
+    if flags & XATTR_REPLACE and not (exists or is_removed_by_commit):
+        raise NoAttribute(f"extended attribute {PORTABLE_XATTR!r} does not exist")
+
+
 def _has_any_metadata(status: FileStatus) -> bool:
     """Return whether a file has S3 metadata, active or not."""
     return bool(portable.has_metadata(status) or portable.inactive_value(status))
 
 
-def _pending_value(status: FileStatus) -> portable.Portable | None:
-    """Return the value that was set on an empty file, and that is judged again when the file has been written."""
+def _early_value(status: FileStatus) -> portable.Portable | None:
+    """Return the value, active or not, that was set while the file was still empty, if there is one."""
     if portable.PENDING in dict(status.xattrs):
         return portable.of_status(status)
     return None if status.size else portable.inactive_value(status)

@@ -1,21 +1,28 @@
 """Truncates or extends an open file.
 
-Each change of the size is first buffered, like a write. Whether it is then committed before its call returns depends on
-the change:
+Each change of the size is first buffered, like a write. The first matching row decides when it is committed
+(`_must_commit`). If a commit that is due at once fails, the change is undone, provided that it has a savepoint.
 
-| Change | Committed |
-| --- | --- |
-| An extension, or a truncation that removes only uncommitted bytes | Later, with the data |
-| A truncation that removes stored bytes | At once. If that fails, it is undone. |
-| A truncation to size 0, as by `O_TRUNC`, if the file's extents are known | Later: *delayed* until data follows |
-| Any other truncation, if another client's revision is ahead of the base | At once, to remove that data too |
+| Case | Example | Committed |
+| --- | --- | --- |
+| No close will follow (`is_immediate`) | truncate(2) by path | At once |
+| It empties a file whose extents are known (`layout`) | `O_TRUNC` | *Delayed* until the new data is committed |
+| It removes stored bytes | 100 bytes are stored; truncate to 20 | At once |
+| It must also remove another client's bytes (`ahead`) | See below | At once |
+| Any other | An extension | Later, with the data |
 
 The *base* is the committed revision on which the uncommitted changes lie. A later revision that these changes keep from
-becoming the base is *ahead*. For example, a program writes 50 bytes to an empty file, another client stores 100, and
-the program truncates to 20. That removes no byte of the base, but the file must end at 20. dfs.mount.commit defines the
-other terms.
+becoming the base is *ahead*. For example:
+
+1. A program writes 50 bytes to an empty file. They are not committed yet.
+2. Another client stores 100 bytes. That revision is ahead, and the base is still empty.
+3. The program truncates to 20. That removes no byte of the base, so the commit only writes 20 bytes, and 100 remain.
+4. The base now has 100 bytes, so `_truncate_again` can remove the last 80.
+
+dfs.mount.commit defines the other terms.
 """
 
+from enum import Enum, auto
 from typing import NamedTuple
 
 from dfs.errors import DfsError, DiskFull, NotEnoughServers, QuotaExceeded
@@ -36,20 +43,28 @@ class _Request(NamedTuple):
     size: int
     layout: Layout | None
     draft: bytes
+    is_immediate: bool
     is_resent: bool
-    forces_commit: bool  # even if it removes no byte of the base
+    ahead: FileStatus | None  # see `_revision_ahead`; None for an extension
 
-    def needs_commit(self, layers: Layers) -> bool:
-        """Return whether the truncation is committed at once, unless it can be delayed."""
-        return self.forces_commit or self.size < layers.dirty.kept  # `kept`: the bytes of the base that still remain
+    def expects_commit(self, layers: Layers) -> bool:
+        """Return, before the change is buffered, whether to prepare for a commit. It may still be delayed."""
+        if self.is_immediate or self.ahead is not None:
+            return True
+        return self.size < layers.dirty.kept  # `kept`: the bytes of the base that still remain
+
+
+class _Kind(Enum):
+    """How a change of the size was buffered."""
+
+    DELAYED = auto()  # it has made the revision in `layout` the base, so no revision is ahead any more
+    REMOVES_STORED_BYTES = auto()
+    KEEPS_STORED_BYTES = auto()
 
 
 class _Buffered(NamedTuple):
-    """The result of buffering a truncation."""
-
-    is_delayed: bool
-    removes_stored_bytes: bool
-    savepoint: Savepoint | None  # undoes it if its commit fails
+    kind: _Kind
+    savepoint: Savepoint | None  # undoes the change if its commit fails
 
 
 def truncate(
@@ -78,16 +93,13 @@ def truncate(
 
     # 2. Change the size in the buffers.
     ahead = _revision_ahead(content, layout) if size <= content.layers.size else None
-    request = _Request(size, layout, draft, is_resent=is_resent, forces_commit=is_immediate or ahead is not None)
+    request = _Request(size, layout, draft, is_immediate=is_immediate, is_resent=is_resent, ahead=ahead)
     buffered = _buffer_in_order(content, request)
 
-    # 3. Commit, as the table in the module's docstring says.
-    if buffered.is_delayed:  # it has made the latest revision the base, so none is ahead any more
-        if is_immediate:
-            _commit_truncation(content, buffered.savepoint)
-    elif buffered.removes_stored_bytes or request.forces_commit:
+    # 3. Commit, unless that can wait.
+    if _must_commit(request, buffered.kind):
         _commit_truncation(content, buffered.savepoint)
-        if ahead is not None:
+        if ahead is not None and buffered.kind is not _Kind.DELAYED:
             _truncate_again(content, request, ahead)
 
     # 4. An empty file starts a rewrite, and its earlier losses no longer matter.
@@ -96,11 +108,19 @@ def truncate(
         content.services.abandoned.forget(content.node.inode)
 
 
+def _must_commit(request: _Request, kind: _Kind) -> bool:
+    """Return whether a buffered change is committed before its call returns."""
+    if request.is_immediate:
+        return True
+    if kind is _Kind.DELAYED:
+        return False
+    return kind is _Kind.REMOVES_STORED_BYTES or request.ahead is not None
+
+
 def _truncate_again(content: Content, request: _Request, ahead: FileStatus) -> None:
     """Truncate once more if the commit has left the other client's bytes beyond the new size.
 
-    That happens if no byte of the base was removed, so that the commit had only data to send. The revision that was
-    ahead is now a part of the base, so the second truncation removes stored bytes, and needs no third.
+    The revision that was ahead is now a part of the base, so this truncation removes stored bytes, and needs no third.
     """
     content.update_unchecked(ahead)
     if content.layers.size != request.size:
@@ -152,16 +172,19 @@ def _revision_ahead(content: Content, layout: Layout | None) -> FileStatus | Non
 def _buffer_in_order(content: Content, request: _Request) -> _Buffered:
     """Buffer a truncation, after the commit in flight if it depends on that commit's result.
 
-    If that commit stays unanswered, a truncation that `needs_commit` raises here. Once buffered, it would fail, and yet
-    take effect later. Any other one continues; it has waited only so that it can start from the revision in `layout`.
+    There are two reasons to wait, which differ if the commit in flight stays unanswered:
+
+    - The truncation needs a commit of its own. It then raises here: once buffered, it would fail, and yet take effect
+      later.
+    - It should start from the later revision in `layout`. It is then buffered all the same.
     """
     commit = content.get_commit()
     layers = content.layers
     layout = request.layout
     with layers.lock:
-        must_wait = request.needs_commit(layers)
+        expects_commit = request.expects_commit(layers)
         has_later_layout = layout is not None and revision_of(layout.status) > revision_of(layers.base)
-        if not must_wait and not has_later_layout:
+        if not expects_commit and not has_later_layout:
             return _buffer(content, request)
     with commit.lock:
         try:
@@ -169,7 +192,7 @@ def _buffer_in_order(content: Content, request: _Request) -> _Buffered:
                 commit.finish_frozen()
         except DfsError:
             is_unanswered = layers.frozen is not None  # after any other failure, the ranges are dirty again
-            if must_wait and is_unanswered:
+            if expects_commit and is_unanswered:
                 raise
         with layers.lock:
             if layout is not None:  # matters only if that commit is still unanswered
@@ -184,23 +207,23 @@ def _buffer(content: Content, request: _Request) -> _Buffered:
     assert layers.lock.locked()
     size = request.size
     commit.require_usable()
-    savepoint = _savepoint(content) if request.needs_commit(layers) and not request.is_resent else None
+    savepoint = _savepoint(content) if request.expects_commit(layers) and not request.is_resent else None
 
-    is_delayed = False
-    removes_stored_bytes = False
     if request.layout is not None and rules.may_delay_truncation(commit.state, layers, request.layout):
         commit.report(machine.TruncationDelayed(request.layout))
-        is_delayed = True
+        kind = _Kind.DELAYED
     elif rules.removes_stored_bytes(commit.state, layers, size):
         commit.report(machine.TruncationDue())
-        removes_stored_bytes = True
+        kind = _Kind.REMOVES_STORED_BYTES
+    else:
+        kind = _Kind.KEEPS_STORED_BYTES
 
     if size != layers.dirty.size:  # a new change, of whose failure no program has been told
         content.is_failure_reported = False
     if rules.extends_late_changes(commit.state, layers, size) and content.services.has_writers(content.node):
         commit.report(machine.Written())  # a running program continues the failed changes of a closed file
     layers.truncate(size, request.draft)
-    return _Buffered(is_delayed=is_delayed, removes_stored_bytes=removes_stored_bytes, savepoint=savepoint)
+    return _Buffered(kind, savepoint)
 
 
 def _savepoint(content: Content) -> Savepoint | None:

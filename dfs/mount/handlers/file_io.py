@@ -81,7 +81,7 @@ class FileIo:
     def _file_with_current_size(self, handle: int) -> OpenFile:
         file = self._files.by_handle(handle)
         status = self._fetch_and_update(file.content)
-        file.content.catch_up(status)  # commits the dirty data that has kept `update` from adopting a later revision
+        file.content.commit_if_behind(status)  # dirty data may have kept `update` from adopting a later revision
         return file
 
     def _fetch_and_update(self, content: Content) -> FileStatus:

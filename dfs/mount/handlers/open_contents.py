@@ -157,14 +157,14 @@ class OpenContents:
     def _revalidate(self, content: Content, *, will_read: bool) -> tuple[FileStatus, Revision]:
         """Fetch the status of an open file for a new user. Return it, and the revision as `acquire` does."""
         asked_s = time.monotonic()
-        status = content.refresh() if will_read else self._statuses.fetch(content.node)
+        status = content.locate_current() if will_read else self._statuses.fetch(content.node)
         is_behind = revision_of(status) > revision_of(content.status)
         if (will_read or content.is_late) and is_behind and content.is_dirty:
             # Another client has committed, but the dirty data may keep the content at the older revision, which the new
             # user must not see. `is_late`: that data is left from a closed file whose commit has failed.
             self._caches.stop_caching_attributes(content.node)
             if content.commit_quietly():
-                status = content.refresh()
+                status = content.locate_current()
         return status, content.update(status, asked_s)
 
     # --- removing a user ------------------------------------------------------------------------------------

@@ -85,9 +85,9 @@ class OpenHandles:
             if file is None:
                 return None
             content = file.content
-            # `metadata_status` keeps the file's S3 metadata while it is being written, so it ends with the last writer.
-            if content.metadata_status and (content.user_count == 1 or not self.writers(content)):
-                content.metadata_status = None
+            # The file's S3 metadata is remembered only while it is being written, so forget it with the last writer.
+            if content.status_with_metadata and (content.user_count == 1 or not self.writers(content)):
+                content.status_with_metadata = None
             return file
 
     def remove_after_unmount(self, handle: int) -> OpenFile | None:
@@ -123,12 +123,12 @@ class OpenHandles:
         with self._lock:
             writers = self.writers(content)
             if not writers:
-                content.metadata_status = None
+                content.status_with_metadata = None
             for handle, file in writers.items():
                 note = HandleNote(
                     node=content.node.id,
                     flags=_writer_flags(file),
-                    status=content.metadata_status or content.status,
+                    status=content.status_with_metadata or content.status,
                     writers=content.writers.ids,
                     is_stale=content.is_stale,
                 )

@@ -110,7 +110,7 @@ def test_records_follow_the_data_whatever_the_file_held(cluster, other, monkeypa
     server.write(handle, b"header,", 0)
     other.append_record(path, b"record 1")
     if is_noticed:
-        server.filesystem._files.by_handle(handle).content.refresh()
+        server.filesystem._files.by_handle(handle).content.locate_current()
     server = server.successor() if is_restarted else server
     server.ask(k.Flush(handle))
     server.end()
@@ -148,7 +148,7 @@ def test_changes_of_an_empty_file_match_a_local_one_if_the_mount_sees_each_appen
                     here.ask(k.Fsync(handle))
                 other.append(b"0123456789", path)
                 os.pwrite(local.fileno(), b"0123456789", local_path.stat().st_size)
-                content.refresh()
+                content.locate_current()
                 assert content.size == local_path.stat().st_size
             elif action == "write":
                 here.write(handle, b"abc", offset)

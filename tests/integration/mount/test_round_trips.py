@@ -388,7 +388,7 @@ def test_a_slow_locate_does_not_replace_the_reader_of_a_later_version(
         return old
 
     monkeypatch.setattr(here.client, "open_range", slow)
-    content.refresh()
+    content.locate_current()
     assert here.ask(k.Read(handle, 0, 2)) == b"x1"
     here.close(handle)
 
