@@ -1,7 +1,7 @@
 """The input and the result of the commit of a *contested* truncation. No I/O.
 
 A mount commits `O_TRUNC` together with the data that follows it. It is contested if another client has changed the
-file in between. `Attempt` passes its operations as `Steps`, so that this package does not depend on it.
+file in between. `TruncationStep` passes its operations as `Steps`, so that this package does not depend on it.
 """
 
 from collections.abc import Callable, Iterable, Sequence
