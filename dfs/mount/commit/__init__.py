@@ -25,14 +25,5 @@ Read the modules in this order:
 | yield, superseded | Changes that yield are not merged with a later revision. It supersedes them; they go to a copy. |
 | stale | The base is lost, as after a restore of the masters. The changes go to a copy, and the handles fail. |
 
-One example explains the three fields of `history` that a delayed truncation sets. A file has "old", a program empties
-it and writes "new", and another client appends "log". The result must be "newlog": the commit removes the old bytes,
-and *moves* the append behind the data.
-
-- `old_layout` is the revision with "old", and its extents.
-- `empty_revision` takes its place if the file had no bytes to remove. Appends since that revision move all the same.
-- `stored_truncation` is the revision with only "log", if the truncation was committed before "new" could join it.
-
-`tried_size` is the largest size that a failed commit may have given the file. `rewrite_revision` is the last revision
-that a rewrite has made.
+`history` explains the delayed truncation with an example, and what a commit must know about earlier attempts.
 """

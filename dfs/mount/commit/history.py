@@ -1,7 +1,23 @@
-"""What the uncommitted changes of an open file have been through, which their next commit must take into account.
+"""What the next commit of an open file must know about its failed attempts and its delayed truncation. No I/O.
 
-Only dfs.mount.commit.machine sets the fields, and it resets them when the changes are committed or discarded. The
-package's docstring defines the terms. No I/O.
+A truncation to size 0 is *delayed*: it is committed together with the data that follows it. Other clients may append
+in between. The commit must keep their bytes, after the new data, so it must know which revision the program emptied.
+In this example, revision 5 of `f` contains "old":
+
+| Step | Stored content | History |
+| --- | --- | --- |
+| 1. A program runs `> f`. | "old" | `old_layout` is revision 5. |
+| 2. Another client appends "log". | "oldlog" | Unchanged. |
+| 3. The program writes "new". | "oldlog" | Unchanged. |
+| 4. The commit replaces the bytes of revision 5. | "newlog" | Reset. |
+
+There are two variations, with the same result:
+
+- Revision 5 is empty. Step 1 then sets `empty_revision` to 5 instead, and step 4 only inserts "new" before "log".
+- A commit starts before step 3 and ends after it. It has only the truncation, and leaves "log". That revision becomes
+  `stored_truncation`, and step 4 inserts "new" before "log".
+
+Only dfs.mount.commit.machine sets the fields. It resets them when the changes are committed or discarded.
 """
 
 from typing import Final, NamedTuple
@@ -19,24 +35,23 @@ class History(NamedTuple):
     tried_size: int = 0
     # An attempt has failed in a way that does not rule out a new revision, such as a timeout.
     is_uncertain: bool = False
-    # An attempt has failed while the writers held a lock.
+    # An attempt has failed while the writers held a file lock, which another client may hold by now.
     is_guarded: bool = False
-    # Since an attempt failed, another client has written, and its revision has become the base.
+    # Since an attempt failed, another client has written, and the changes now lie on top of that client's revision.
     is_overtaken: bool = False
     # The program got an error for a truncation that is still among the changes. A retry applies that truncation only if
     # nobody has changed the file.
     is_cut_refused: bool = False
 
     # --- a delayed truncation -------------------------------------------------------------------------------
-    # Its commit removes what the file held when the program emptied it. What other clients have appended since is kept,
-    # and moves behind the new data. `old_layout` or `empty_revision` tells the masters where "since" begins.
 
-    # The file had data: this revision, with its extents.
+    # The revision that the program has emptied, with its extents, if that revision has data.
     old_layout: Layout | None = None
-    # The file had no data left to remove: the number of that empty revision.
+    # The number of that revision if it has no data; otherwise 0. `machine.TruncatingBehindCommit` also uses this field,
+    # for a second truncation to size 0, and only then can the revision have data.
     empty_revision: int = 0
-    # The truncation was committed alone, and has kept appends of others: its result. It is then committed once more
-    # with the new data, to move them. The extents are those of the appends if this mount had to copy them; else none.
+    # The revision that the truncation has made without the new data. It has only the appends of other clients. Its
+    # extents are listed only if this mount had to copy those appends (`truncation.by_extents`).
     stored_truncation: Layout | None = None
     # The masters can no longer tell old bytes from new ones, and no writer is left to get an error. The truncation then
     # removes the old extents. Old bytes survive it if another client has stored them again, in a new extent.

@@ -1,14 +1,17 @@
-"""The events of a commit of dirty ranges: they are frozen, and then stored or not. Pure.
+"""The events of a commit of dirty ranges. Pure.
 
-A commit can take several calls to the masters, so a failure has three kinds:
+`RangesDue` freezes the ranges, and programs write on into a new layer above them. Each attempt to commit the frozen
+ranges can take several calls to the masters. It has one of these results:
 
-| Failure | The ranges | The retry |
-| --- | --- | --- |
-| A call has no reply | stay frozen | repeats the same calls |
-| A call has failed | are dirty again | starts again from the base |
-| The same, after other calls have succeeded | are dirty again | starts from the revision that those have made |
+| Result | Event | The frozen ranges | The next attempt |
+| --- | --- | --- | --- |
+| Success | `RangesStored` | are released | starts from the new revision |
+| Success of a truncation that must be repeated | `RangesStored` | are dirty again | sends it with the later data |
+| A call has no reply | `RangesFailed` | stay frozen | repeats the same calls |
+| The first call has failed | `RangesFailed` | are dirty again | starts from the same base |
+| A later call has failed | `RangesFailed`, `PartStored` | are dirty again | starts from the part that is stored |
 
-dfs.mount.commit.history describes the fields of `state.history`.
+The *base* is the revision on which the ranges lie. `state.history` passes facts to the next attempt.
 """
 
 from msgspec.structs import replace
@@ -51,20 +54,21 @@ class RangesStored(Event, frozen=True, kw_only=True):
             state = with_history(state, stored_truncation=layout_after(self.last_call, status))
             return Step(state, (*reports, effects.SaveState(), effects.ThawRanges(), effects.AbortCommit()))
 
-        # The located extents are still of use only if no byte of the base was cut, and no attempt has changed them.
-        is_overwrite = 0 < layers.base.size == self.ranges.kept and not state.history.tried_size
+        # The cached locations of the base stay valid outside the ranges, unless a truncation or a failed attempt may
+        # have changed the bytes there.
+        keeps_whole_base = 0 < layers.base.size == self.ranges.kept
+        has_failed_before = state.history.tried_size > 0
         adopt = effects.AdoptCommit(
             done=self.done,
             sent_attributes=self.sent_attributes,
-            overwrites=self.ranges if is_overwrite else None,
+            overwrites=self.ranges if keeps_whole_base and not has_failed_before else None,
         )
+
         has_met_others = self.done.is_superseded or self.done.is_merged
-        is_rewrite = not has_met_others and rules.is_rewrite(state, layers)
-        state = replace(
-            state,
-            rewrite_revision=status.version if is_rewrite else 0,
-            history=NO_HISTORY if status.size else History(empty_revision=status.version),
-        )
+        is_content_own = not has_met_others and rules.is_rewrite(state, layers)  # this file's writers wrote all of it
+        # If the file is empty now, the next writes must precede what other clients append in the meantime.
+        history = NO_HISTORY if status.size else History(empty_revision=status.version)
+        state = replace(state, history=history, rewrite_revision=status.version if is_content_own else 0)
         success = succeeded(state, layers)
         return Step(success.state, (*reports, *success.effects, adopt))
 
@@ -84,10 +88,12 @@ class RangesStored(Event, frozen=True, kw_only=True):
         stays dirty, and its next commit gives "newlog". That works only if it was sent as a `CommitFile`.
         """
         status = self.done.status
-        if self.ranges.size or not status.size:
+        has_left_only_appends = self.ranges.size == 0 and status.size > 0
+        if not has_left_only_appends:
             return False
-        is_emptied_since = state.history.empty_revision > status.version  # a replay returns an earlier revision
-        return bool(layers.dirty.written) or is_emptied_since
+        is_written_since = bool(layers.dirty.written)
+        is_emptied_since = state.history.empty_revision > status.version  # see `TruncatingBehindCommit`
+        return is_written_since or is_emptied_since
 
 
 class RangesFailed(Event, frozen=True, kw_only=True):
@@ -104,28 +110,26 @@ class RangesFailed(Event, frozen=True, kw_only=True):
         if self.is_unanswered:
             return Step(failure.state, (*failure.effects, effects.SaveState()))
 
-        stored = self.stored
         is_certain = isinstance(self.error, DfsError) and not self.error.may_have_happened
-        # If the program has cut into the frozen ranges since, the stored part may have bytes that must go. The retry
-        # cannot build on it, and treats it as the unknown result of a failed attempt.
-        is_truncated_since = layers.dirty.kept < layers.frozen.size
-        if stored is not None and is_truncated_since:
-            stored = None
-            is_certain = False
+        # If the program has truncated the frozen ranges since, the stored part may have bytes that must be removed. The
+        # retry cannot start from that part, and treats it like the unknown result of a timeout.
+        is_part_unusable = self.stored is not None and layers.dirty.kept < layers.frozen.size
         history = state.history
-        # A `min_size` below `tried_size` means that a truncation has removed bytes which an attempt may have stored.
-        # That is not true of a truncation from before the first attempt, so the first failure resets `min_size`.
-        thaw = effects.ThawRanges(forgets_min_size=not history.tried_size)
         state = with_history(
             failure.state,
             tried_size=max(history.tried_size, layers.frozen.size),
-            is_uncertain=history.is_uncertain or not is_certain,
+            is_uncertain=history.is_uncertain or not is_certain or is_part_unusable,
         )
+
+        # `min_size` is the smallest size to which the ranges were truncated. The retry compares it with `tried_size` to
+        # detect a truncation of bytes that a failed attempt may have stored. Earlier truncations must not count.
+        is_first_failure = not history.tried_size
+        thaw = effects.ThawRanges(forgets_min_size=is_first_failure)
         thawing = (*failure.effects, effects.SaveState(), thaw)
-        if stored is None:
+        if self.stored is None or is_part_unusable:
             return Step(state, (*thawing, effects.AbortCommit()))
         # `PartStored` ends the commit in the handover state instead, together with the change of the base.
-        return Step(state, thawing, then=PartStored(status=stored, is_certain=is_certain))
+        return Step(state, thawing, then=PartStored(status=self.stored, is_certain=is_certain))
 
 
 class PartStored(Event, frozen=True, kw_only=True):
@@ -137,6 +141,7 @@ class PartStored(Event, frozen=True, kw_only=True):
     def apply(self, state: State, layers: Layers) -> Step:
         adopt = effects.AdoptPart(status=self.status, has_truncation=rules.has_uncommitted_cut(state, layers))
         state = replace(state, rewrite_revision=self.status.version if rules.is_rewrite(state, layers) else 0)
+        # A truncation is always the first call, so it is no longer waiting. Only the failed call can be in doubt.
         state = with_history(
             state, old_layout=None, stored_truncation=None, is_cut_refused=False, is_uncertain=not self.is_certain
         )

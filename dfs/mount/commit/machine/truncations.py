@@ -1,13 +1,10 @@
-"""The events of a truncation, which dfs.mount.data.resizing reports. Pure.
+"""The events of a truncation. dfs.mount.data.resizing chooses between two ways to commit it. Pure.
 
-A truncation that removes stored bytes is committed at once: `TruncationDue`, and possibly `TruncationFailed`.
-
-A truncation to size 0 is delayed until the data that follows it. If another client appends meanwhile, the commit must
-keep those bytes, behind the new data. So the state remembers the revision at which the file was emptied:
-
-1. `TruncatingBehindCommit`, only if the truncation had to try to finish an earlier commit first.
-2. `TruncationDelayed`: if the file has data, its revision becomes `history.old_layout`.
-3. `Emptied`: if the file had none, or the truncation is committed by now, the base becomes `history.empty_revision`.
+- *Delayed*: a truncation to size 0, as by `O_TRUNC`, waits for the data that follows it. The events record which
+  revision was emptied, so that the commit removes only the bytes of that revision, and keeps what other clients append
+  in the meantime. dfs.mount.commit.history has an example.
+- *Immediate*: any other truncation that removes stored bytes is committed before its system call returns. If that
+  fails, the program gets an error.
 """
 
 from msgspec.structs import replace
@@ -22,39 +19,35 @@ from dfs.mount.commit.state import Phase, Savepoint, State
 from dfs.mount.layout import Layout
 from dfs.mount.status import Revision
 
+# --- a delayed truncation ---------------------------------------------------------------------------------------------
+
 
 class TruncationDelayed(Event, frozen=True):
-    """A program is about to truncate the revision `layout` to size 0, which is committed with the next data."""
+    """A program is about to truncate the revision `layout` to size 0, which is committed with the next data.
+
+    The dirty ranges are dropped, together with most of their history, and that revision becomes the base.
+    """
 
     layout: Layout
 
     def apply(self, state: State, layers: Layers) -> Step:
         status = self.layout.status
         history = History(is_guarded=state.history.is_guarded)
-        if status.size:
+        if status.size:  # otherwise `Emptied`, which follows, records the revision
             history = history._replace(tried_size=state.history.tried_size, old_layout=self.layout)
-        phase = Phase.FAILED if state.phase is Phase.LATE else state.phase
+        phase = Phase.FAILED if state.phase is Phase.LATE else state.phase  # the file has a writer again
         restart: tuple[Effect, ...] = (effects.RestartFrom(status), effects.RefreshState())
-        if layers.dirty.is_dirty:
+        if layers.dirty.is_dirty:  # the handover state must drop them too
             restart += (effects.SaveRanges(),)
         return Step(replace(state, phase=phase, history=history), restart)
 
 
-class TruncatingBehindCommit(Event, frozen=True):
-    """A program is about to truncate the revision `layout` to size 0, and an earlier commit may be unanswered."""
-
-    layout: Layout
-
-    def apply(self, state: State, layers: Layers) -> Step:
-        is_delayed = state.history.old_layout is not None or bool(state.history.empty_revision)
-        if layers.frozen is None or not is_delayed:
-            return Step(state)
-        # `RangesStored` compares this with the result of that commit.
-        return Step(with_history(state, empty_revision=self.layout.status.version), (effects.SaveState(),))
-
-
 class Emptied(Event, frozen=True):
-    """A program has created the file, or truncated it to size 0. If the base is empty, a rewrite begins there."""
+    """A program has created the file, or truncated it to size 0. This is the last event of such a truncation.
+
+    If the base is empty, because it had no data or the truncation is committed by now, it is recorded for two purposes.
+    The next data precedes what others append to it (`empty_revision`), and is the whole content (`rewrite_revision`).
+    """
 
     def apply(self, state: State, layers: Layers) -> Step:
         if layers.base.size or layers.frozen is not None:
@@ -64,8 +57,39 @@ class Emptied(Event, frozen=True):
         return Step(replace(state, history=history, rewrite_revision=revision), (effects.SaveState(),))
 
 
+class TruncatingBehindCommit(Event, frozen=True):
+    """A program is about to empty the revision `layout`, and has first tried to finish any earlier commit.
+
+    This matters only if that commit still has no reply, and has a delayed truncation of its own. Its replay may return
+    a revision before `layout`, which must not count as the result of the second truncation. So the number of `layout`
+    is recorded, and `RangesStored` keeps the truncation dirty if the replay returns an earlier revision with data.
+    """
+
+    layout: Layout
+
+    def apply(self, state: State, layers: Layers) -> Step:
+        is_unanswered = layers.frozen is not None
+        was_emptied_before = state.history.old_layout is not None or bool(state.history.empty_revision)
+        if not (is_unanswered and was_emptied_before):
+            return Step(state)
+        return Step(with_history(state, empty_revision=self.layout.status.version), (effects.SaveState(),))
+
+
+class TruncationRelaxed(Event, frozen=True):
+    """The masters can no longer merge a delayed truncation, and no writer is left to get an error for that.
+
+    It is retried with `History.may_keep_old`, and reported as abandoned, because some old bytes may survive it.
+    """
+
+    def apply(self, state: State, _layers: Layers) -> Step:
+        return Step(with_history(state, may_keep_old=True), (effects.ReportAbandoned(),))
+
+
+# --- an immediate truncation ------------------------------------------------------------------------------------------
+
+
 class TruncationDue(Event, frozen=True):
-    """A program is about to remove stored bytes, and waits for that commit."""
+    """A program is about to remove stored bytes, and waits for that commit. An earlier refusal no longer counts."""
 
     def apply(self, state: State, _layers: Layers) -> Step:
         return _with_refusal(state, is_cut_refused=False)
@@ -78,7 +102,7 @@ class TruncationFailed(Event, frozen=True, kw_only=True):
     """
 
     error: DfsError
-    saved: Savepoint | None
+    saved: Savepoint | None  # the file before the truncation; None if it cannot be restored
     committed_revision: Revision  # the last one that this mount has committed
 
     def apply(self, state: State, layers: Layers) -> Step:
@@ -89,25 +113,16 @@ class TruncationFailed(Event, frozen=True, kw_only=True):
 
     @staticmethod
     def _undo(state: State, layers: Layers, saved: Savepoint) -> Step:
+        """Return to the savepoint. If it has no changes, nothing is left to retry, as after a success."""
         history = saved.state.history._replace(is_guarded=state.history.is_guarded)
         result = Step(replace(state, history=history, rewrite_revision=saved.state.rewrite_revision))
         stays_dirty = saved.ranges.is_dirty or saved.new != NOTHING_NEW or bool(layers.appended.data)
         if not stays_dirty:
             result = succeeded(result.state, layers)
-        elif saved.state.phase is Phase.LATE:
+        elif saved.state.phase is Phase.LATE:  # the truncation had continued the failed changes of a closed file
             result = Step(replace(result.state, phase=Phase.LATE))
         restore = effects.RestoreSavepoint(saved)
         return Step(result.state, (restore, *result.effects, effects.SaveState(), effects.SaveRanges()))
-
-
-class TruncationRelaxed(Event, frozen=True):
-    """The masters can no longer merge a delayed truncation, and no writer is left to get an error for that.
-
-    It is retried with `History.may_keep_old`, and reported as abandoned, because some old bytes may survive it.
-    """
-
-    def apply(self, state: State, _layers: Layers) -> Step:
-        return Step(with_history(state, may_keep_old=True), (effects.ReportAbandoned(),))
 
 
 def _with_refusal(state: State, *, is_cut_refused: bool) -> Step:

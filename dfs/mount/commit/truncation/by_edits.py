@@ -4,7 +4,7 @@ The commit must remove the *old* bytes, which the file had when the program empt
 Normally the masters do that in one command, a *merge*. They tell the two kinds of bytes apart by their record of recent
 *edits*, which has the kind and range of each change. If they refuse the merge, `by_extents` may take over.
 
-dfs.mount.commit explains the fields of `history` with an example.
+dfs.mount.commit.history explains the fields of `history` with an example.
 """
 
 from dfs import errors
