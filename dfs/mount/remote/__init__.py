@@ -7,5 +7,5 @@ Terms that these modules share:
 - An *interceptor* wraps the requests on their way to the masters (dfs.client.rpc.interceptors). `client` lists them.
 - A daemon that crashes or is upgraded is replaced by the *next daemon*, its successor. The *handover state* is the
   memory that survives this. It includes the *call journal*, from which the successor *replays* unfinished mutations.
-- `delegations` explains the two kinds of file locks, and what happens when one is lost.
+- `delegations` explains the two kinds of file locks, and `lost_locks` what happens when one is lost.
 """

@@ -4,18 +4,8 @@ An *ordinary* lock costs a Raft entry to take and one to release. For a file tha
 contention, the mount therefore acquires a *delegation*: the right to grant its `flock` locks, or its `fcntl` locks,
 locally. When another client wants a lock, the mount returns the delegation, and the locks under it become ordinary.
 
-A lock of either kind is *lost* if the masters give it to another client because this mount did not respond. Its process
-cannot know that, so the mutations that depend on a lock carry a *fencing token*: the ID under which the masters know
-the lock. All ordinary locks share the *holder ID*, and all delegations the *delegate's ID*. A loss takes this course:
-
-1. The masters invalidate the ID. The mount notices when they reject a renewal, a lock request or a token
-   (`_on_fenced`).
-2. The locks that no other client has taken move to a valid ID (`OrdinaryLocks.on_replace`,
-   `LockDelegate.return_unrevoked`). Those that remain under the invalid ID are the lost ones.
-3. While a process holds a lost lock, `take` fails on that file, and `_fencing_token` still returns the invalid ID. The
-   commits that depend on the lock therefore fail, and their data stays dirty.
-4. After the last unlock (`give_up`), `OrdinaryLocks.remove` or `LockDelegate.recover` calls `_discard` to drop that
-   data. Only then does the token go, because a commit without it would overwrite the work of the lock's next holder.
+A lock of either kind is *lost* if the masters give it to another client because this mount did not respond. `take` then
+fails on that file until its processes have released all lost locks with `give_up`.
 
 The other parts are in this package:
 
@@ -25,24 +15,25 @@ The other parts are in this package:
 - `held_delegation` has the states of a delegation, and explains its `note`, the record of its locks.
 - `ordinary_locks` records the locks that the masters have granted.
 - `fencing` decides which mutations depend on a lock: those of its file, and those by its *session* (see setsid(2)).
+- `lost_locks` keeps a process that has lost a lock from writing, and follows one loss from start to end.
 """
 
 from collections.abc import Callable
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager
 from functools import partial
 
 from dfs import errors
 from dfs.mount.handover.state import HandoverState
 from dfs.mount.remote.client import MountClient
 from dfs.mount.remote.delegation_policy import LockUsage
-from dfs.mount.remote.fencing import DirtyFiles, Scope, Sessions, current_change, protects, session_of
+from dfs.mount.remote.fencing import DirtyFiles, Sessions, protects, session_of
 from dfs.mount.remote.held_delegation import HeldDelegation
 from dfs.mount.remote.lock_delegate import NOT_RELEASED, LockDelegate
+from dfs.mount.remote.lost_locks import LockFence, discard_dependent_data
 from dfs.mount.remote.ordinary_locks import OrdinaryLocks, file_lock_of, key_of, range_of
 from dfs.net import messages as m
 from dfs.net.lock_ranges import SNAPSHOT_INODES, Lock, LockKey, first_conflict, with_lock, without_range
 from dfs.net.parts import LOCK_END, FileLock
-from dfs.rules.ids import ID_SIZE
 
 
 class DelegatingHolder:
@@ -57,19 +48,19 @@ class DelegatingHolder:
         fetch_grants: Callable[[], None] = lambda: None,
     ) -> None:
         """`may_write` says whether the access key can write an inode, and `fetch_grants` updates its answers."""
-        self._files = files
         self._may_write = may_write
-        self._fetch_grants = fetch_grants
-        self._protects = partial(protects, may_write)
         self._holder = client.lock_holder  # requests the ordinary locks, which `_ordinary` records
         self._usage = LockUsage()
-        self._ordinary = OrdinaryLocks(self._holder, handover, self._discard)
+        is_protected = partial(protects, may_write)
+        discard = partial(discard_dependent_data, files, is_protected)
+        self._ordinary = OrdinaryLocks(self._holder, handover, discard)
         self._delegate = LockDelegate(
-            client, handover, files=files, ordinary=self._ordinary, usage=self._usage, discard=self._discard
+            client, handover, files=files, ordinary=self._ordinary, usage=self._usage, discard=discard
         )
         self._delegations = self._delegate.delegations  # only `_delegate` adds and removes them
-        client.delegations.fence = self._fencing_token
-        client.delegations.on_fenced = self._on_fenced
+        fence = LockFence(self._holder, self._ordinary, self._delegate, is_protected, fetch_grants)
+        client.delegations.fence = fence.token
+        client.delegations.on_fenced = fence.on_fenced
 
     def start(self) -> None:
         self._delegate.start()
@@ -116,12 +107,8 @@ class DelegatingHolder:
     def is_lost(self, lock: FileLock) -> bool:
         """Return whether the locks on a file are known to be lost. After a rejected token, this asks the masters."""
         self._holder.verify()
-        self._delegate.return_unrevoked()  # this sets `is_revoked`
         key = key_of(lock)
-        held = self._delegations.get(key)
-        if held is not None and held.is_revoked:
-            return True
-        return self._ordinary.is_lost(key)
+        return self._delegate.is_lost(key) or self._ordinary.is_lost(key)
 
     def blocker(self, lock: FileLock, *, waits: bool = False) -> m.LockReply:
         """Query the lock that conflicts with `lock`, if any. With `waits`, the owner keeps its place in the queue."""
@@ -249,71 +236,16 @@ class DelegatingHolder:
         self._delegate.return_unrevoked()  # after a revocation, this may turn the lock into an ordinary one
         with self._delegate.locked(key) as held:
             if held is not None:
-                self._unlock_delegated(held, lock)
-        if held is not None:  # this may have been the last lost lock
-            self._delegate.recover()  # it takes the mutex of each delegation, so it runs outside the block
+                self._delegate.unlock(held, lock)
+        if held is not None:
+            # Recovery may have been waiting for this unlock. It takes each delegation's mutex, so it follows the block.
+            self._delegate.recover()
         elif not self._ordinary.is_lost(key) or self._masters_may_have(lock):  # a lost lock needs no request
             self._holder.give_up(lock)
             if lock.start == 0 and lock.end == LOCK_END:
                 self._usage.count_unlock(key)
         self._ordinary.remove(key, range_of(lock))  # afterwards, because the request may find that the lock is lost
 
-    def _unlock_delegated(self, held: HeldDelegation, lock: FileLock) -> None:
-        """Unlock a range locally. If the delegation is being returned, also keep the unlock for the masters."""
-        note = held.note
-        is_returning = held.is_returning
-        remaining = tuple(without_range(note.locks, range_of(lock)))
-        if remaining == note.locks:  # the owner has no delegated lock in the range
-            # It may have an ordinary one, granted while another thread requested the delegation. If that request had an
-            # unknown outcome, the file has both the ordinary lock and a returning delegation.
-            if is_returning and self._masters_may_have(lock):
-                self._holder.owe(lock)  # sends the unlock in the background
-            return
-        if is_returning:
-            note.unlocks += (lock,)
-        # While data that was written under the lock may be uncommitted, its commits must keep the fencing token.
-        note.has_dirty_data = self._delegate.is_id_rejected or self._files.is_dirty_or_failed(held.scope)
-        self._delegate.set_locks(held, remaining)
-        if len(remaining) >= m.DELEGATED_LOCKS_MAX:  # the unlock has split a lock
-            with suppress(errors.DfsError):  # the background thread continues a failed return
-                self._delegate.give_back(held)
-
     def _masters_may_have(self, lock: FileLock) -> bool:
         """Return whether the masters may hold an ordinary lock on the file for the owner of a request."""
         return self._holder.may_have(lock.inode, lock.owner, is_flock=lock.is_flock)
-
-    # --- fencing --------------------------------------------------------------------------------------------
-
-    def _fencing_token(self) -> bytes:
-        """Return the token for this thread's mutation, or b"" if it depends on no lock.
-
-        The token is the delegate's ID, the holder ID of ordinary locks, or both in that order.
-        """
-        change = current_change.get()
-        if change is None:
-            return b""
-        delegate_id = b""
-        for held in tuple(self._delegations.values()):
-            if held.is_in_use and self._protects(held.scope, change):
-                delegate_id = held.note.delegate
-                break
-        # The ordinary locks are read second, because a concurrent return moves locks there.
-        holder_id, is_holder_lost = self._ordinary.token(change, self._protects)
-        if is_holder_lost:  # this ID alone gets the mutation rejected
-            return holder_id
-        return delegate_id + holder_id
-
-    def _on_fenced(self, token: bytes) -> None:
-        """Handle a token that the masters have rejected, so that a repeated mutation can get a valid one."""
-        last_id = token[-ID_SIZE:]  # the holder ID, if the token has it
-        self._holder.suspect(last_id)  # it ignores any other ID, and finds out in the background which locks are lost
-        self._delegate.note_rejection(token)
-        if current_change.get() is not None:  # this thread's mutation was rejected, and may be repeated
-            with suppress(errors.DfsError):
-                self._fetch_grants()  # they determine which locks it depends on; see `protects`
-            self._delegate.await_unrevoked()
-
-    def _discard(self, lost: list[Scope]) -> None:
-        """Drop the dirty data that depends on lost locks, now that their processes have released them."""
-        error = errors.Fenced("the changes were discarded, because a lock on this mount was lost")
-        self._files.discard_dirty(lost, self._protects, error)

@@ -13,7 +13,7 @@ delegation through these states:
 The delegation's *note* is its record in the handover state, the memory that the next daemon inherits. `note.locks` are
 the locks that processes hold now. A return may take several attempts, which all send the same locks, `note.returned`.
 Processes can unlock between the attempts, so `note.locks` is then `note.returned` minus `note.unlocks`.
-`DelegatingHolder._unlock_delegated` records those unlocks, and sets `note.has_dirty_data`.
+`LockDelegate.unlock` records those unlocks, and sets `note.has_dirty_data`.
 """
 
 import threading

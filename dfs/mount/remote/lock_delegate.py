@@ -6,15 +6,17 @@ which the masters manage. dfs.mount.remote.held_delegation describes the states 
 
 The mount holds all of its delegations under one random ID, that of the *delegate*. The first request for a delegation
 *registers* the ID with the masters, and later requests fail if they do not know it. If the mount does not answer a
-recall in time, the masters *revoke* that delegation, and *reject* the ID from then on. The mount recovers in three
-steps:
+recall in time, the masters *revoke* that delegation, whose locks are then *lost*. They also *reject* the ID from then
+on, so one revocation affects all delegations. For example, with locks on the files A and B, of which A is revoked:
 
-1. A request with the ID fails with `Fenced`. Before the caller gets that error, `DelegationCalls.on_fenced` calls
-   `note_rejection` (through `DelegatingHolder`), which sets `is_id_rejected`.
-2. `return_unrevoked` tries to return each delegation. The masters still take back those that they have not revoked,
-   whose locks thus survive. The others get `is_revoked`, and their locks are *lost*.
-3. Once the processes have released all lost locks, `_replace_id` discards the dirty data that may have been written
-   under them, and takes a new ID.
+Event                                          The ID      Delegation of A            Delegation of B
+a request fails, which calls `note_rejection`  rejected    active                     active
+`return_unrevoked` tries to return both        rejected    refused, so `is_revoked`   ended; its locks are ordinary
+the process unlocks A (`unlock`)               rejected    revoked, without locks
+`_replace_id` discards A's dirty data          a new one   ended
+
+`recover` performs the second and the last step. The background thread and the lock requests call it until it succeeds.
+dfs.mount.remote.lost_locks explains how the writes that depend on a lost lock fail in the meantime.
 
 Each delegation is recorded in the handover state. The next daemon returns those that it finds there.
 """
@@ -36,7 +38,8 @@ from dfs.mount.remote.fencing import UNKNOWN, DirtyFiles, Scope, Sessions
 from dfs.mount.remote.held_delegation import HeldDelegation
 from dfs.mount.remote.ordinary_locks import OrdinaryLocks, file_lock_of, range_of
 from dfs.net import messages as m
-from dfs.net.lock_ranges import Lock, LockKey
+from dfs.net.lock_ranges import Lock, LockKey, without_range
+from dfs.net.parts import FileLock
 from dfs.rules.ids import new_session_id
 from dfs.runtime.clock import Deadline
 from dfs.runtime.log import get_logger
@@ -83,12 +86,12 @@ class LockDelegate:
         self._ordinary = ordinary
         self._usage = usage
         self._discard = discard
-        self._lock = threading.Lock()  # for changes of `delegations` and `is_id_rejected`, and the thread's end
+        self._lock = threading.Lock()  # for changes of `delegations` and `_is_id_rejected`, and the thread's end
         self._id_mutex = threading.Lock()  # held while a delegation is acquired or the ID is replaced
         self.delegations: dict[LockKey, HeldDelegation] = {}
         self.id = bytes(new_session_id())
         self._is_id_new = True  # no call has tried to register the ID yet
-        self.is_id_rejected = False
+        self._is_id_rejected = False  # true from `note_rejection` until `_replace_id`
         self._thread: threading.Thread | None = None
         self._has_ended = Event()
         for slot, note in handover.delegations():
@@ -146,7 +149,7 @@ class LockDelegate:
                     raise errors.Fenced(NOT_RELEASED)
 
     def _confirm_or_return(self, held: HeldDelegation) -> _Check:
-        if self.is_id_rejected:
+        if self._is_id_rejected:
             return _Check.ID_REJECTED
         try:
             if not self._confirm(held):
@@ -155,7 +158,7 @@ class LockDelegate:
         except errors.Fenced:
             return _Check.ID_REJECTED
         # A request of another thread may have been rejected meanwhile.
-        return _Check.ID_REJECTED if self.is_id_rejected else _Check.USABLE  # type: ignore[redundant-expr]
+        return _Check.ID_REJECTED if self._is_id_rejected else _Check.USABLE  # type: ignore[redundant-expr]
 
     def _confirm(self, held: HeldDelegation) -> bool:
         """Return whether a delegation can be used.
@@ -179,6 +182,27 @@ class LockDelegate:
         held.note.locks = locks
         held.note.sessions = held.sessions.ids
         self._save(held)
+
+    def unlock(self, held: HeldDelegation, lock: FileLock) -> None:
+        """Unlock a range locally. If the delegation is being returned, also keep the unlock for the masters."""
+        note = held.note
+        is_returning = held.is_returning
+        remaining = tuple(without_range(note.locks, range_of(lock)))
+        if remaining == note.locks:  # the owner has no delegated lock in the range
+            # It may have an ordinary one, granted while another thread requested the delegation. If that request had an
+            # unknown outcome, the file has both the ordinary lock and a returning delegation.
+            if is_returning and self._holder.may_have(lock.inode, lock.owner, is_flock=lock.is_flock):
+                self._holder.owe(lock)  # sends the unlock in the background
+            return
+        if is_returning:
+            note.unlocks += (lock,)
+        # While data that was written under the lock may be uncommitted, its commits must keep the fencing token. If the
+        # ID is rejected, the lock may be lost. Such data is then assumed to exist, so that `_replace_id` discards it.
+        note.has_dirty_data = self._is_id_rejected or self._files.is_dirty_or_failed(held.scope)
+        self.set_locks(held, remaining)
+        if len(remaining) >= m.DELEGATED_LOCKS_MAX:  # the unlock has split a lock
+            with suppress(errors.DfsError):  # the background thread continues a failed return
+                self.give_back(held)
 
     def _save(self, held: HeldDelegation) -> None:
         assert held.mutex.locked()
@@ -205,7 +229,7 @@ class LockDelegate:
         # If the request that registers the ID had an unknown outcome, no other may use the ID until that delegation has
         # been returned. It looks like any other returning delegation, so all of them count.
         is_any_returning = any(held.is_returning for held in tuple(self.delegations.values()))
-        if self.is_id_rejected or is_any_returning:
+        if self._is_id_rejected or is_any_returning:
             return False
         return key not in self.delegations and len(self.delegations) < DELEGATIONS_MAX
 
@@ -274,28 +298,39 @@ class LockDelegate:
     # --- recovering from a revocation -----------------------------------------------------------------------
 
     def note_rejection(self, token: bytes) -> None:
-        """Record that the masters have rejected a request that carried `token`.
+        """Record that the masters have rejected a request that carried `token`, before its caller gets `Fenced`.
 
         The token is the delegate's ID, the ID of the ordinary locks, or both joined, for a mutation that depends on
         both kinds of lock. In that last case either may be the invalid one, and the next poll for recalls finds out.
         """
         with self._lock:
             if token == self.id:
-                self.is_id_rejected = True
+                self._is_id_rejected = True
+
+    def is_lost(self, key: LockKey) -> bool:
+        """Return whether the delegation of a file is known to be revoked. If the ID is rejected, ask the masters."""
+        self.return_unrevoked()
+        held = self.delegations.get(key)
+        return held is not None and held.is_revoked
 
     def recover(self) -> bool:
-        """If the ID is rejected, try steps 2 and 3 of the module docstring. Return whether the ID is valid now."""
-        if not self.is_id_rejected:
+        """If the ID is rejected, try to end all delegations and replace it. Return whether the ID is valid now."""
+        if not self._is_id_rejected:
             return True
         return self.return_unrevoked() and self._replace_id()
 
     def return_unrevoked(self) -> bool:
-        """If the ID is rejected, end the delegations that are not revoked. Return False if a request has failed."""
-        if not self.is_id_rejected:
+        """If the ID is rejected, end the delegations that are not revoked. Return False if a request has failed.
+
+        The mount learns which ones are revoked only by trying: the masters refuse their return, and accept the others.
+        """
+        if not self._is_id_rejected:
             return True
         for key in tuple(self.delegations):
             with self.locked(key) as held:
-                if held is None or held.is_revoked or not self.is_id_rejected:
+                if held is None or held.is_revoked:
+                    continue
+                if not self._is_id_rejected:  # another thread has completed the recovery
                     continue
                 if not held.is_in_use and not held.note.unlocks:  # there is nothing to save
                     self._drop(held)
@@ -315,7 +350,7 @@ class LockDelegate:
         A commit waits instead of calling that method, because the lock order forbids it to take a `mutex`.
         """
         deadline = Deadline.after(RENEWAL_WAIT_S)
-        while self.is_id_rejected and not deadline.has_passed:
+        while self._is_id_rejected and not deadline.has_passed:
             if not any(_is_worth_awaiting(held) for held in tuple(self.delegations.values())):
                 return
             if self._has_ended.wait(PAUSE_MIN_S):
@@ -324,7 +359,7 @@ class LockDelegate:
     def _replace_id(self) -> bool:
         """Forget the revoked delegations and take a new ID. Return False if a process still holds a lost lock."""
         with self._id_mutex:
-            if not self.is_id_rejected:
+            if not self._is_id_rejected:
                 return True
             revoked = tuple(self.delegations.values())  # `return_unrevoked` has ended all others
             for held in revoked:
@@ -338,7 +373,7 @@ class LockDelegate:
             with self._lock:
                 self.id = bytes(new_session_id())
                 self._is_id_new = True
-                self.is_id_rejected = False
+                self._is_id_rejected = False
         return True
 
     def _forget_revoked(self, held: HeldDelegation) -> None:
@@ -366,7 +401,7 @@ class LockDelegate:
                     self._thread = None
                     return
             try:
-                if not self.is_id_rejected:
+                if not self._is_id_rejected:
                     is_renewal_due = time.monotonic() - renewed_s >= RENEW_S
                     self._poll(is_renewal_due=is_renewal_due)
                     if is_renewal_due:

@@ -1,13 +1,18 @@
 """The record of the locks that the masters have granted to this mount, as opposed to those under a delegation.
 
 The mount's `LockHolder` requests these locks under its *holder ID*. If its lease expires and another client takes one
-of them, that lock is *lost* and the ID becomes invalid. The holder then moves the remaining locks to a new ID, and
-calls `on_replace`. This module tracks the loss by file: the locks on one file are all valid or all lost.
+of them, that lock is *lost* and the ID becomes invalid. The holder then forgets the lost locks, and moves the others to
+a new ID. The processes still rely on the lost locks, so this record keeps each lock until its process releases it.
 
-The holder forgets the lost locks, but their processes still rely on them. This record therefore keeps each lock,
-with the ID under which it was granted, until its process releases it. A mutation that depends on a lock carries that ID
-as its *fencing token* (dfs.mount.remote.fencing), so the masters reject it if the lock is lost. When the last lost lock
-on a file is released, `remove` discards the dirty data that was written under it.
+Each file is recorded with an ID, and all of its locks are lost if that is not the current one. For example:
+
+Event                                             Current ID   File A     File B
+both files are locked (`add`)                     X            X          X
+another client has taken A's lock (`on_replace`)  Y            X: lost    Y
+the process unlocks A (`remove`)                  Y            forgotten  Y
+
+A mutation that depends on a lock carries the file's ID as its *fencing token*, so the masters reject it while the lock
+is lost (dfs.mount.remote.lost_locks). `remove` discards the dirty data of such mutations before it forgets the file.
 
 The record is also in the handover state, so that the next daemon continues the fencing.
 """
@@ -73,31 +78,13 @@ class OrdinaryLocks(HolderListener):
         self._files: dict[LockKey, _LockedFile] = {}
         self._holder_id = holder.id
         # The previous daemon's lock owners for which an unlock will still come. Only their locks are taken over: a lost
-        # lock that nobody releases would block writes forever. While this is not empty, `_files` may be incomplete. The
-        # holder's first renewal fetches the list of locks from the masters and calls `on_resume`, which empties it.
+        # lock that nobody releases would block writes forever. `on_resume` empties the set; until then `_files` may be
+        # incomplete.
         self._inherited_owners = {(note.inode, note.is_flock, note.owner) for _, note in handover.lock_owners()}
         self._inherited_owners.update(owner_key(lock) for _, lock in handover.deferred_unlocks())
         holder.listener = self
         if (previous_id := handover.lock_holder()) is not None:
             self._resume(previous_id)
-
-    def _resume(self, holder_id: bytes) -> None:
-        """Take over the holder ID of the previous daemon, and the locks that it has recorded."""
-        self._holder_id = holder_id
-        valid_owners: list[OwnerKey] = []
-        for record, note in self._handover.held_locks():
-            inode, is_flock = note.key
-            locks = tuple(lock for lock in note.locks if (inode, is_flock, lock.owner) in self._inherited_owners)
-            if not locks:
-                self._handover.records.drop([record.slot])
-                continue
-            scope = Scope(inode, Sessions(*note.sessions))
-            self._files[note.key] = _LockedFile(
-                holder_id=note.holder, scope=scope, record_key=record.key, locks=locks, slot=record.slot
-            )
-            if note.holder == holder_id:
-                valid_owners += [(inode, is_flock, lock.owner) for lock in locks]
-        self._holder.resume(holder_id, valid_owners, self._handover.owed_unlocks())
 
     def has(self, key: LockKey, owner: int) -> bool:
         return any(lock.owner == owner for lock in self.locks(key))
@@ -129,14 +116,12 @@ class OrdinaryLocks(HolderListener):
         return min(holder_ids, default=b""), False  # the set has at most the current ID
 
     def add(self, key: LockKey, locks: Iterable[Lock], sessions: Sessions, id_before_request: bytes) -> None:
-        """Record new locks.
-
-        A lock can be granted, then lost, and `on_replace` can run, all before this call. The holder ID then differs
-        from `id_before_request`, and the holder has forgotten the lock.
-        """
+        """Record new locks. `id_before_request` is the holder ID at the time when they were requested."""
         with self._lock:
             for lock in locks:
                 file = self._get_or_add(key)
+                # The lock may be lost already. `on_replace` has then run since the request, and the holder has
+                # forgotten the lock.
                 has_new_id = id_before_request != self._holder_id
                 if has_new_id and not self._holder.may_have(key.inode, lock.owner, is_flock=key.is_flock):
                     file.holder_id = _NO_HOLDER  # marks the file's locks as lost
@@ -199,6 +184,29 @@ class OrdinaryLocks(HolderListener):
                     file.holder_id = holder
                     self._set_locks(key, file, file.locks)
             self._holder_id = holder
+
+    # --- taking over from the previous daemon ---------------------------------------------------------------
+
+    def _resume(self, holder_id: bytes) -> None:
+        """Take over the holder ID of the previous daemon, and the locks that it has recorded.
+
+        The holder's first renewal then fetches the list of locks from the masters, and calls `on_resume` with it.
+        """
+        self._holder_id = holder_id
+        valid_owners: list[OwnerKey] = []
+        for record, note in self._handover.held_locks():
+            inode, is_flock = note.key
+            locks = tuple(lock for lock in note.locks if (inode, is_flock, lock.owner) in self._inherited_owners)
+            if not locks:
+                self._handover.records.drop([record.slot])
+                continue
+            scope = Scope(inode, Sessions(*note.sessions))
+            self._files[note.key] = _LockedFile(
+                holder_id=note.holder, scope=scope, record_key=record.key, locks=locks, slot=record.slot
+            )
+            if note.holder == holder_id:
+                valid_owners += [(inode, is_flock, lock.owner) for lock in locks]
+        self._holder.resume(holder_id, valid_owners, self._handover.owed_unlocks())
 
     def on_resume(self, locks: Sequence[FileLock], owed: Sequence[FileLock]) -> None:
         """Add the locks that the previous daemon was granted, but had not recorded when it ended.
