@@ -42,34 +42,37 @@ class OwnerMap:
     The kernel checks permissions against the IDs of the *local user*, who has mounted. Entries that the key may use
     must therefore appear to be that user's, whichever IDs the cluster has stored.
 
-    A key with an owner creates all entries as that owner. The IDs are shown as follows:
+    How they are translated depends on whether the key has an owner. In these examples, the local user is 1000:100.
 
-    Stored                                   Shown
-    the owner's UID and GID                  the local user's UID and GID
-    one of `mapped_groups`                   the local user's GID, or the kernel would deny the group's permissions
-    any other, including other `groups`      unchanged
+    *A key with an owner* creates all entries as that owner. Suppose that the owner is 700:50, with the supplementary
+    groups 60 and 61, and that the local user is a member of 61 but not of 60:
 
-    If there are `mapped_groups`, the local GID is ambiguous, so setting it never moves an entry out of any of `groups`,
-    mapped or not. For example, if the stored group 50 is shown as 1000, `chgrp 1000` leaves a file in group 50.
+    Stored    Shown      Reason
+    700:50    1000:100   the owner's UID and GID become the local ones
+    701:60    701:100    60 is *mapped*, or the kernel would deny the permissions of that group
+    701:61    701:61     the kernel grants the permissions of 61 without a mapping
 
-    A key without an owner creates entries as the local user through a mount. Through other clients, such as the command
-    line, they get the owner of their directory. The directories of its grants are shown as the local user's. So is any
-    entry with the same UID as one of those directories, unless that is root.
+    *A key without an owner* creates entries as the local user through a mount. Through other clients, such as the
+    command line, they get the owner of their directory. Suppose that the directory of a grant belongs to 700:50:
 
-    The fields for a key with an owner and for one without are never set together. This is part of the handover state,
-    so the fields must not change.
+    Stored                  Shown      Reason
+    that directory          1000:100   it always appears to be the local user's
+    another entry, 700:50   1000:50    it has the UID of that directory, and that UID is not root's
+    another entry, 701:50   701:50     it has another UID
+
+    One class covers both cases because it is part of the handover state, whose fields must not change.
     """
 
     local: tuple[int, int] = (0, 0)  # UID and GID of the local user
     owner: tuple[int, int] | None = None  # UID and GID of the key's owner, if it has one
-    # For a key without an owner. All grants are treated alike; the first has its own fields only to keep the format.
-    directory_inode: int = 0  # of the directory of its first grant
+    # Set only by `_for_directories`. All grants are treated alike; the first has its own fields to keep the format.
+    directory_inode: int = 0  # of the directory of the first grant, or 0 if there is none
     directory_uid: int = 0  # the owner of that directory
-    more_inodes: frozenset[int] = frozenset()  # the same for its other grants
+    more_inodes: frozenset[int] = frozenset()  # the same for the other grants
     more_uids: frozenset[int] = frozenset()
-    # For a key with an owner
-    groups: frozenset[int] = frozenset()  # the supplementary groups of the key's owner
-    mapped_groups: frozenset[int] = frozenset()  # those of them that are shown as the local GID
+    # Set only by `_for_owner`.
+    groups: frozenset[int] = frozenset()  # the supplementary groups of the key's owner: 60 and 61 in the example
+    mapped_groups: frozenset[int] = frozenset()  # those of them that are shown as the local GID: 60
 
     @staticmethod
     def maps_directories(key: KeyRecord) -> bool:
@@ -82,31 +85,41 @@ class OwnerMap:
 
         `directories` are those of the key's grants if it `maps_directories`, and otherwise none.
         """
-        local_uid = os.getuid()
-        local_gid = os.getgid()
+        local = (os.getuid(), os.getgid())
         if directories:
-            first, *more = directories
-            return cls(
-                local=(local_uid, local_gid),
-                directory_inode=first.inode,
-                directory_uid=first.uid,
-                more_inodes=frozenset(directory.inode for directory in more),
-                more_uids=frozenset(directory.uid for directory in more),
-            )
-        groups: frozenset[int] = frozenset()
-        if key.owner is not None and local_uid != 0:
-            _, owner_gid = key.owner
-            groups = key.grants.groups - {owner_gid}
-        local_groups = set(os.getgroups()) - {local_gid}  # the kernel grants the permissions of these without a mapping
-        return cls(local=(local_uid, local_gid), owner=key.owner, groups=groups, mapped_groups=groups - local_groups)
+            return cls._for_directories(local, directories)
+        if key.owner is not None:
+            return cls._for_owner(local, key.owner, key.grants.groups)
+        return cls(local=local)
+
+    @classmethod
+    def _for_directories(cls, local: tuple[int, int], directories: Sequence[FileStatus]) -> OwnerMap:
+        first, *more = directories
+        return cls(
+            local=local,
+            directory_inode=first.inode,
+            directory_uid=first.uid,
+            more_inodes=frozenset(directory.inode for directory in more),
+            more_uids=frozenset(directory.uid for directory in more),
+        )
+
+    @classmethod
+    def _for_owner(cls, local: tuple[int, int], owner: tuple[int, int], key_groups: frozenset[int]) -> OwnerMap:
+        local_uid, local_gid = local
+        if local_uid == 0:  # root needs no group permissions
+            return cls(local=local, owner=owner)
+        _, owner_gid = owner
+        groups = key_groups - {owner_gid}
+        local_groups = set(os.getgroups()) - {local_gid}
+        return cls(local=local, owner=owner, groups=groups, mapped_groups=groups - local_groups)
 
     def shown(self, status: FileStatus) -> tuple[int, int]:
         """Return the UID and GID that stat(2) reports for an entry."""
         uid = status.uid
         gid = status.gid
         if self.owner is None:
-            is_own_directory = self.directory_inode != 0 and status.inode == self.directory_inode
-            if is_own_directory or status.inode in self.more_inodes:
+            is_first_directory = self.directory_inode != 0 and status.inode == self.directory_inode
+            if is_first_directory or status.inode in self.more_inodes:
                 return self.local
             if uid != 0 and (uid == self.directory_uid or uid in self.more_uids):
                 uid, _ = self.local
@@ -133,7 +146,10 @@ class OwnerMap:
         return uid, gid
 
     def kept_group(self, gid: int, current_gid: Callable[[], int]) -> int | None:
-        """Return the stored group of an entry if the `gid` that a program has given may stand for it, or else None.
+        """Return the stored group that an entry keeps although a program sets `gid`, or None if `gid` applies.
+
+        If any group is mapped, the local GID is ambiguous, so setting it never moves an entry out of one of `groups`.
+        In the example of the class, `chgrp 100` leaves a file in group 60 or 61, and moves any other file to 50.
 
         `current_gid` returns the stored group of the entry, or of a new entry's directory. It is called only if needed.
         """
