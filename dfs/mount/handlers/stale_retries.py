@@ -4,17 +4,22 @@ The kernel uses a cached name (a *dentry*) until the daemon learns of another cl
 request can arrive at a node that no longer has the path which the program gave. The daemon then *refuses* the request
 with ESTALE. The kernel resolves the path again without its dentries, and retries once, in the same thread.
 
-The retry must not be refused, so a table has the last refusals of each thread. They are also in the handover state, so
-that a restarted daemon recognizes a retry. It gets the unanswered requests again, with `k.RESENT` in their IDs.
+The retry must not be refused, so `RetryTable` has the last refusals of each thread. There are two kinds:
 
-There are two kinds of refusal, which differ in how the retry is recognized.
+| | Stale file | Stale path |
+| --- | --- | --- |
+| Cause | The file has lost its name, or its cached size is too small. | A directory or symbolic link was replaced. |
+| Request | An open or a truncation. | LOOKUP, READLINK, OPENDIR or a creation. |
+| Refused by | The handler, with `refuse`. | `check_path` or `check_new_entry`. |
+| The retry | All further requests of the thread, until `end_retry`. | A repetition of the refused request. |
 
-**A stale file** (`refuse`). An open or a truncation has reached a file that was renamed, replaced or deleted, or whose
-cached size is too small. All further requests of the thread belong to the retry, until a handler calls `end_retry`.
+**Example of a stale file.** Another client renames a new file over `f`. An OPEN of `f` arrives at the node of the old
+file, and is refused. The thread then sends a LOOKUP, which skips the daemon's cache because `is_retry` is true, and an
+OPEN of the new file, which calls `end_retry`.
 
-**A stale path** (`check_path`). The request has passed through a directory or symbolic link that was replaced. Suppose
-that `/m` is mounted, and another client renames `/m/d` to `/m/old` and creates a new `/m/d`, the *replacement*. A
-lookup of `d/x` still arrives at the node of the old directory, and would miss a name that exists. That node has:
+**Example of a stale path.** `/m` is mounted, and another client renames `/m/d` to `/m/old` and creates a new `/m/d`,
+the *replacement*. A LOOKUP of `d/x` still arrives at the node of the old directory, and would miss a name that exists.
+It is refused, and the retry looks up `d` again and finds the replacement. The old node has these paths:
 
 | Path | Value | Meaning |
 | --- | --- | --- |
@@ -26,83 +31,30 @@ lookup of `d/x` still arrives at the node of the old directory, and would miss a
 The same lookup can come from a process whose working directory is the old one, and is then correct. The daemon cannot
 tell, and refuses it too. Its retry arrives at the same node, and passes because it repeats the refused request.
 
-The kernel does not retry the lookup that precedes mkdir, mknod, symlink and link. So a lookup has two cases:
+The check of paths has three limits:
 
-- The replacement lacks the name too. The lookup passes, and `check_new_entry` refuses a creation that follows it.
-- The replacement has the name. The lookup is refused, so those four calls fail with ESTALE, even if the old directory
-  is their working directory.
-
-The check of paths has two more limits:
-
+- The kernel does not retry the lookup that precedes mkdir, mknod, symlink and link. If the replacement has the name,
+  these calls fail with ESTALE, even if the old directory is their working directory.
 - Until its dentry is invalidated, a file that was replaced by a directory gives ENOTDIR, because the kernel sends no
   request. Until then, an open also gives ESTALE if it needs a retry of its own, as for a file that has moved.
 - If the directory moves again during the system call, the retry is not recognized, and fails too.
 """
 
-import threading
 import time
-from collections import OrderedDict
 from collections.abc import Callable
-from dataclasses import dataclass
-from typing import Final, NamedTuple
+from typing import Final
 
 from dfs import errors
 from dfs.mount.cache.nodes import Node, Nodes
 from dfs.mount.fuse import protocol as k
 from dfs.mount.fuse.credentials import is_kernel_thread
+from dfs.mount.handlers.retry_table import PathRefusal, RetryTable
 from dfs.mount.handover.state import HandoverState
 from dfs.mount.remote.client import MountClient
 from dfs.mount.status import GONE
 from dfs.net.parts import FileStatus
 
-RETRY_WITHIN_S: Final = 10.0  # how long the kernel may take to retry for a stale file
 INVALIDATED_WITHIN_S: Final = 2.0  # how long after its invalidation was queued a dentry may still lead to a request
-THREADS_MAX: Final = 1000  # threads whose last use of a stale path is remembered
-_NOT_ENDED: Final = k.RESENT  # how a REFUSAL record stores an `ended_by` of None; no request has this ID
-
-
-@dataclass(slots=True)
-class _FileRefusal:
-    """A request that was refused because of a stale file. The request IDs are stored without `k.RESENT`."""
-
-    request: int
-    ended_by: int | None  # the last request of the retry, once that has ended
-    slot: int  # of its REFUSAL record
-    since_s: float
-
-    def is_retried_by(self, caller: k.Header) -> bool:
-        """Return whether a request of the refused thread belongs to the retry."""
-        if time.monotonic() - self.since_s > RETRY_WITHIN_S:
-            return False
-        if self.ended_by is None:
-            # If the refused request is resent, the previous daemon died before the kernel got the ESTALE.
-            return caller.unique != self.request | k.RESENT
-        return caller.unique == self.ended_by | k.RESENT  # the retry has ended, unless its last request is resent
-
-
-class _PathUse(NamedTuple):
-    """A request for a node, or for its entry `name`, through a stale path."""
-
-    node: int
-    name: str
-    # When the invalidation of the outdated dentry was queued. This tells one move of a directory from the next. It is
-    # None for a refusal by an earlier daemon, which does not record it.
-    invalidated_s: float | None
-    is_refused: bool  # False for a lookup that was let through, so that `check_new_entry` refuses the creation instead
-
-    def is_retry_of(self, earlier: _PathUse) -> bool:
-        """Return whether this repeats an earlier request that was refused."""
-        is_same_request = self.node == earlier.node and self.name == earlier.name
-        return earlier.is_refused and is_same_request and earlier.invalidated_s in (self.invalidated_s, None)
-
-
-@dataclass(slots=True)
-class _Thread:
-    """What is remembered about a calling thread. The refusal and the use are independent of each other."""
-
-    file_refusal: _FileRefusal | None = None
-    path_use: _PathUse | None = None
-    path_slot: int | None = None  # of the STALE_PATH record, if `path_use` was refused
 
 
 class StaleRetries:
@@ -115,7 +67,7 @@ class StaleRetries:
         self._client = client
         self._nodes = nodes
         self._expire = expire
-        self._table = _ThreadTable(handover)
+        self._table = RetryTable(handover)
 
     # --- stale files ----------------------------------------------------------------------------------------
 
@@ -166,17 +118,23 @@ class StaleRetries:
         replacement_path = _replacement_path(node)
         if not self._would_retry_help(caller, replacement_path, link):
             return
-        use = _PathUse(node=node.id, name=name, invalidated_s=outdated.dentry_invalidated_s, is_refused=True)
-        if self._accept_as_retry(caller, use, node, path):
+        refusal = PathRefusal(node=node.id, name=name, invalidated_s=outdated.dentry_invalidated_s, is_deferred=False)
+        earlier = self._table.take_path_refusal(caller.pid)  # this removes it, because it has only one retry
+        if earlier is not None and refusal.is_retry_of(earlier):
+            return
+        # During this check, another thread may have looked up the new name. That resets `dentry_invalidated_s`, so a
+        # retry would not match above. It also corrects the cached path, so the caller's path no longer counts as stale.
+        if path == node.cached_path():
             return
 
-        is_absent_in_both = name and self._status(f"{replacement_path}/{name}") is None
-        if is_absent_in_both:
-            self._table.remember_path_use(caller.pid, use._replace(is_refused=False))  # for `check_new_entry`
+        if name and self._status(f"{replacement_path}/{name}") is None:
+            # The replacement lacks the name too, so the lookup's result is correct. A creation that follows it would
+            # go to the wrong directory, and `check_new_entry` refuses that.
+            self._table.remember_path_refusal(caller.pid, refusal._replace(is_deferred=True))
             return
         cached = node.children.get(name)
         if cached is None:
-            self._table.remember_path_use(caller.pid, use)
+            self._table.remember_path_refusal(caller.pid, refusal)
         else:
             # The kernel is revalidating a dentry. After an error it drops that, and sends the same lookup again. That
             # is not yet the retry of the system call and must be refused too, so this refusal is not remembered.
@@ -186,11 +144,11 @@ class StaleRetries:
     def check_new_entry(self, caller: k.Header, directory: Node, name: str) -> None:
         """Raise `Conflict` if a request creates a name that the kernel has just looked up through a stale path."""
         thread = self._table.threads.get(caller.pid)
-        use = None if thread is None else thread.path_use
-        if use is None or use.is_refused:
+        refusal = None if thread is None else thread.path_refusal
+        if refusal is None or not refusal.is_deferred:
             return
-        if use.node == directory.id and use.name == name:
-            self._table.remember_path_use(caller.pid, use._replace(is_refused=True))
+        if refusal.node == directory.id and refusal.name == name:
+            self._table.remember_path_refusal(caller.pid, refusal._replace(is_deferred=False))
             raise self._refuse_path(directory)
 
     def _refuse_path(self, node: Node) -> errors.Conflict:
@@ -239,15 +197,6 @@ class StaleRetries:
         # There is no second retry, and a kernel thread, such as the NFS server, makes none at all.
         return not (self.is_retry(caller) or is_kernel_thread(caller))
 
-    def _accept_as_retry(self, caller: k.Header, use: _PathUse, node: Node, path: str) -> bool:
-        """Return whether `use` may be the retry of the thread's last use. Forget that use, which has only one retry."""
-        last_use = self._table.take_path_use(caller.pid)
-        if last_use is not None and use.is_retry_of(last_use):
-            return True
-        # During this check, another thread may have looked up the new name. That resets `dentry_invalidated_s`, so a
-        # retry would not match above. It also corrects the cached path, so the caller's path no longer counts as stale.
-        return path == node.cached_path()
-
     def _current_path(self, node: Node) -> str:
         """Return the current path of a node, or "" if it was deleted."""
         status = self._status(node.path)
@@ -258,95 +207,6 @@ class StaleRetries:
             return self._client.lookup(path)
         except GONE:
             return None
-
-
-class _ThreadTable:
-    """The last refusals of each thread, and their records in the handover state. Thread-safe.
-
-    A file refusal expires after `RETRY_WITHIN_S`. A path use is evicted when `THREADS_MAX` threads have a later one.
-    """
-
-    def __init__(self, handover: HandoverState) -> None:
-        self._handover = handover
-        self._lock = threading.Lock()  # for changes; a thread's own entry is read without it
-        self.threads: dict[int, _Thread] = {}  # by thread ID; only this class modifies it
-        self._eviction_order: OrderedDict[int, None] = OrderedDict()  # the IDs with a `path_use`, oldest use first
-        for record, request in handover.refusals():
-            ended_by = None if record.extra == _NOT_ENDED else record.extra
-            refusal = _FileRefusal(request=request, ended_by=ended_by, slot=record.slot, since_s=time.monotonic())
-            self.threads[record.key] = _Thread(file_refusal=refusal)
-        for record, name in handover.stale_paths():
-            thread = self.threads.setdefault(record.key, _Thread())
-            thread.path_use = _PathUse(node=record.extra, name=name, invalidated_s=None, is_refused=True)
-            thread.path_slot = record.slot
-            self._eviction_order[record.key] = None
-
-    def begin_file_retry(self, caller: k.Header) -> None:
-        """Make a request the file refusal of its thread."""
-        now_s = time.monotonic()
-        request = caller.unique & ~k.RESENT
-        with self._lock:
-            slot = self._handover.save_refusal(caller.pid, request, _NOT_ENDED)
-            self._forget_file_refusals(caller.pid, now_s)
-            thread = self.threads.setdefault(caller.pid, _Thread())
-            thread.file_refusal = _FileRefusal(request=request, ended_by=None, slot=slot, since_s=now_s)
-
-    def end_file_retry(self, caller: k.Header) -> bool:
-        """End the retry of a thread's file refusal if a request belongs to it. Return whether it does."""
-        with self._lock:
-            thread = self.threads.get(caller.pid)
-            refusal = None if thread is None else thread.file_refusal
-            if refusal is None or not refusal.is_retried_by(caller):
-                return False
-            refusal.ended_by = caller.unique & ~k.RESENT
-            self._handover.records.set_extra(refusal.slot, refusal.ended_by)
-            return True
-
-    def _forget_file_refusals(self, thread_id: int, now_s: float) -> None:
-        """Remove the refusal of one thread, and the expired ones of all others."""
-        assert self._lock.locked()
-        for other_id, thread in tuple(self.threads.items()):
-            refusal = thread.file_refusal
-            if refusal is None:
-                continue
-            if other_id == thread_id or now_s - refusal.since_s > RETRY_WITHIN_S:
-                thread.file_refusal = None
-                if thread.path_use is None:
-                    del self.threads[other_id]
-                self._handover.records.drop([refusal.slot])
-
-    def remember_path_use(self, thread_id: int, use: _PathUse) -> None:
-        """Replace the last use of a thread, in constant time."""
-        with self._lock:
-            self._forget_path_use(thread_id)
-            if len(self._eviction_order) >= THREADS_MAX:
-                oldest_id = next(iter(self._eviction_order))
-                self._forget_path_use(oldest_id)
-            thread = self.threads.setdefault(thread_id, _Thread())
-            thread.path_use = use
-            self._eviction_order[thread_id] = None
-            if use.is_refused:
-                thread.path_slot = self._handover.save_stale_path(thread_id, use.node, use.name)
-
-    def take_path_use(self, thread_id: int) -> _PathUse | None:
-        """Remove and return the last use of a thread."""
-        with self._lock:
-            return self._forget_path_use(thread_id)
-
-    def _forget_path_use(self, thread_id: int) -> _PathUse | None:
-        assert self._lock.locked()
-        thread = self.threads.get(thread_id)
-        if thread is None:
-            return None
-        if thread.path_slot is not None:
-            self._handover.records.drop([thread.path_slot])
-            thread.path_slot = None
-        use = thread.path_use
-        thread.path_use = None
-        self._eviction_order.pop(thread_id, None)
-        if thread.file_refusal is None:
-            del self.threads[thread_id]
-        return use
 
 
 def _replacement_path(node: Node) -> str:

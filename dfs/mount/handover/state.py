@@ -243,7 +243,7 @@ class HandoverState:
         return ((record, int.from_bytes(record.body, "little")) for record in self.latest(REFUSAL))
 
     def save_refusal(self, thread: int, request: int, ended_by: int) -> int:
-        """Record that a request fails with ESTALE. `ended_by` is explained in dfs.mount.handlers.stale_retries."""
+        """Record that a request fails with ESTALE. `ended_by` is explained in dfs.mount.handlers.retry_table."""
         return self.records.put(REFUSAL, thread, ended_by, request.to_bytes(_REQUEST_ID_SIZE, "little"))
 
     def stale_paths(self) -> Iterator[tuple[Record, str]]:
