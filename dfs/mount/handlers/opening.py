@@ -94,7 +94,7 @@ class OpenRequests:
             parent.listing = None  # another client has created the file since the lookup
             if flags & os.O_EXCL:
                 raise
-            return self._open_existing(header, parent, name, flags)
+            return self._open_instead_of_creating(header, parent, name, flags)
         return entry, self._open_created(header, node, flags, status)
 
     def _create_temporary(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
@@ -134,12 +134,29 @@ class OpenRequests:
         entry, node = self._statuses.created_reply(parent, name, status, asked_s)
         return entry, node, status
 
-    def _open_created(self, header: k.Header, node: Node, flags: int, status: FileStatus) -> bytes:
+    def _open_created(self, header: k.Header, node: Node, flags: int, created: FileStatus) -> bytes:
+        """Open the file that this request has created, and return the reply. There is nothing to verify or truncate."""
         node.created_s = time.monotonic()
-        node.cached_revision = revision_of(status)
-        return self._new_handle(header, node, flags, created=status, must_verify=False)
+        node.cached_revision = revision_of(created)
+        if node.is_in_snapshot and flags & os.O_ACCMODE != os.O_RDONLY:
+            raise os_error(errno.EROFS)
+        has_truncate_flag = flags & os.O_TRUNC
+        flags &= ~os.O_TRUNC
 
-    def _open_existing(self, header: k.Header, parent: Node, name: str, flags: int) -> tuple[bytes, ...]:
+        asked_s = time.monotonic()
+        will_read = flags & os.O_ACCMODE != os.O_WRONLY
+        content, status, revision = self._files.contents.acquire(node, created, asked_s, will_read=will_read)
+        draft = Draft(is_creator=not status.size)  # see `_open_existing`
+        try:
+            self._record_open(header, content, flags, revision, is_created=True)
+            if has_truncate_flag:
+                resizing.record_empty(content)
+        except BaseException:
+            self._files.contents.release(content)
+            raise
+        return self._add_handle(header, content, flags, draft, status=status, revision=revision, asked_s=asked_s)
+
+    def _open_instead_of_creating(self, header: k.Header, parent: Node, name: str, flags: int) -> tuple[bytes, ...]:
         """Open the file that CREATE has found to exist already.
 
         The kernel has not checked the permissions of that file, so only its owner or root gets it here. In all other
@@ -156,7 +173,7 @@ class OpenRequests:
         entry = self._statuses.entry_reply(parent, name, status, asked_s)
         node = self._nodes[k.node_of(entry)]
         try:
-            return entry, self._new_handle(header, node, flags, must_verify=False)
+            return entry, self._open_existing(header, node, flags, is_just_looked_up=True)
         except BaseException:
             self._nodes.forget(node.id, 1)  # the kernel does not get the entry
             raise
@@ -167,52 +184,36 @@ class OpenRequests:
         flags, open_flags = body
         node = self._nodes[header.node]
         try:
-            return (self._new_handle(header, node, flags, open_flags=open_flags),)
+            return (self._open_existing(header, node, flags, open_flags=open_flags),)
         except GONE:  # the kernel looks the name up again, and creates the file for O_CREAT
             raise self._retries.refuse(header, node) from None
 
-    def _new_handle(
-        self,
-        header: k.Header,
-        node: Node,
-        flags: int,
-        *,
-        created: FileStatus | None = None,
-        open_flags: int = 0,
-        must_verify: bool = True,
+    def _open_existing(
+        self, header: k.Header, node: Node, flags: int, *, open_flags: int = 0, is_just_looked_up: bool = False
     ) -> bytes:
-        """Open a file with the `flags` of open(2), and return the reply.
+        """Open a file with the `flags` of open(2) and FUSE's own `open_flags`, and return the reply.
 
-        There are three callers:
-
-        - OPEN passes FUSE's own `open_flags`. The kernel may have found the file in its cache, so `must_verify` is
-          set: the name and size that it has cached must be verified.
-        - CREATE and TMPFILE pass the status of their new file as `created`. There is nothing to verify or truncate.
-        - A CREATE that has found an existing file has just looked it up, so it does not set `must_verify` either.
+        `is_just_looked_up`: the node comes from a lookup during this request, and not from the kernel's cache.
         """
         is_read_only = flags & os.O_ACCMODE == os.O_RDONLY
         is_write_only = flags & os.O_ACCMODE == os.O_WRONLY
-        if node.is_in_snapshot and not is_read_only:
-            raise os_error(errno.EROFS)  # otherwise only close would fail
-        if not is_read_only and created is None:
-            self._grants.require(node, KeyRights.APPEND)
-        is_created_empty = created is not None and flags & os.O_TRUNC
-        if is_created_empty:
-            flags &= ~os.O_TRUNC
         is_truncating = bool(flags & os.O_TRUNC)
+        if not is_read_only:
+            if node.is_in_snapshot:
+                raise os_error(errno.EROFS)  # otherwise only close would fail
+            self._grants.require(node, KeyRights.APPEND)
 
         # Step 1: acquire the content. A status that is already known saves a request.
         asked_s = time.monotonic()
-        known_status = created
         layout = None
+        trusted_status = None
         # With the file's extents (`layout`), a truncation can wait for the commit of the data that follows it. With
         # O_RDONLY none follows, so it is committed immediately.
         if is_truncating and not is_read_only:
             layout = self._files.fetch_layout(node)
-            known_status = None if layout is None else layout.status
-        elif must_verify and is_read_only and not is_truncating:
-            known_status = self._cached_status(header, node)
-            must_verify = known_status is None  # with `nocto`, a cached status is trusted without any check
+        elif is_read_only and not is_truncating and not is_just_looked_up:
+            trusted_status = self._trusted_status(header, node)
+        known_status = trusted_status if layout is None else layout.status
         reads_old_data = not is_write_only and layout is None  # with a layout, that data is about to be removed
         content, status, revision = self._files.contents.acquire(node, known_status, asked_s, will_read=reads_old_data)
 
@@ -220,14 +221,14 @@ class OpenRequests:
         # version. `is_creator`: the handle writes the file from the start, so an fsync alone does not end the version.
         draft = Draft(is_creator=is_truncating or not status.size)
         try:
-            # Step 2: verify the size and the name that the kernel has cached.
-            if must_verify:
+            # Step 2: verify the size and the name that the kernel has cached, unless they are fresh or trusted.
+            if not is_just_looked_up and trusted_status is None:
                 if not (is_write_only or is_truncating):  # the cached size only limits reads of the existing data
                     self._require_size(header, node, revision, asked_s)
                 self._names.require_named(header, node, status)
 
             # Step 3: apply the flags.
-            self._record_open(header, content, flags, revision, is_created=created is not None)
+            self._record_open(header, content, flags, revision, is_created=False)
             if open_flags & k.OPEN_KILL_SUIDGID:
                 self._changes.drop_privileges(header, node)
             if is_truncating:
@@ -236,24 +237,16 @@ class OpenRequests:
                 is_resent = bool(header.unique & k.RESENT)
                 resizing.truncate(content, 0, layout, draft=secret, is_immediate=is_read_only, is_resent=is_resent)
                 node.kernel_size.emptied()
-            elif is_created_empty:
-                resizing.record_empty(content)
         except BaseException:
             self._files.contents.release(content)
             raise
+        return self._add_handle(header, content, flags, draft, status=status, revision=revision, asked_s=asked_s)
 
-        # Step 4: add the handle.
-        reply_flags = self._choose_caching(content, flags, status, revision)
-        node.pages_confirmed_s = asked_s
-        if reply_flags & k.OPEN_DIRECT_IO:
-            flags |= os.O_DIRECT
-        # If the kernel drops its pages, they count as having `revision` only from the first use of the handle on.
-        unconfirmed = NO_REVISION if reply_flags & k.OPEN_KEEP_CACHE else revision
-        handle = self._files.handles.add(header, content, flags, draft, unconfirmed)
-        return k.opened(handle, reply_flags)
+    def _trusted_status(self, header: k.Header, node: Node) -> FileStatus | None:
+        """With `nocto`, return a status that an open may use without any check.
 
-    def _cached_status(self, header: k.Header, node: Node) -> FileStatus | None:
-        """With `nocto`, return a file's cached status if the page cache has that revision, or a prefetched one."""
+        That is the file's cached status if the page cache has that revision, or else a prefetched one.
+        """
         prefetcher = self._files.prefetcher  # None without `nocto`
         if prefetcher is None or self._retries.is_retry(header):
             return None
@@ -286,6 +279,8 @@ class OpenRequests:
         if not is_kernel_thread(header):  # the NFS server does not retry
             raise self._retries.refuse(header, node)
 
+    # --- steps for both new and existing files --------------------------------------------------------------
+
     def _record_open(
         self, header: k.Header, content: Content, flags: int, revision: Revision, *, is_created: bool
     ) -> None:
@@ -307,10 +302,21 @@ class OpenRequests:
         content.may_have_capability = not is_created  # a new file has no file capabilities for a write to remove
         content.is_created = is_created and is_writable
 
-    def _choose_caching(self, content: Content, flags: int, status: FileStatus, revision: Revision) -> int:
-        """Decide whether a new handle bypasses the page cache, and whether the kernel keeps the file's pages.
+    def _add_handle(
+        self,
+        header: k.Header,
+        content: Content,
+        flags: int,
+        draft: Draft,
+        *,
+        status: FileStatus,
+        revision: Revision,
+        asked_s: float,
+    ) -> bytes:
+        """Add a handle for an acquired content, and return the reply.
 
-        Record that in the node, and return the flags for the reply. dfs.mount.handlers.kernel_caches lists the cases.
+        The reply says whether the handle bypasses the page cache, and whether the kernel keeps the file's pages.
+        dfs.mount.handlers.kernel_caches lists the cases.
         """
         node = content.node
         is_write_only = flags & os.O_ACCMODE == os.O_WRONLY
@@ -327,9 +333,18 @@ class OpenRequests:
             # That call has set `has_pages`, and may have put a small file's data in the cache. No page is older.
             keeps_pages = True
 
-        reply_flags = k.OPEN_DIRECT_IO if is_direct else 0
+        reply_flags = 0
+        if is_direct:
+            reply_flags |= k.OPEN_DIRECT_IO
+            flags |= os.O_DIRECT
         if keeps_pages:
             reply_flags |= k.OPEN_KEEP_CACHE
+            unconfirmed = NO_REVISION
         else:
-            node.cached_revision = NO_REVISION  # until the kernel has processed the reply and dropped its pages
-        return reply_flags
+            # The kernel drops its pages when it processes the reply. They count as having `revision` only from the
+            # first use of the handle on.
+            node.cached_revision = NO_REVISION
+            unconfirmed = revision
+        node.pages_confirmed_s = asked_s
+        handle = self._files.handles.add(header, content, flags, draft, unconfirmed)
+        return k.opened(handle, reply_flags)
