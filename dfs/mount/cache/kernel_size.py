@@ -72,47 +72,49 @@ class KernelSize(SizeBounds):
     def admit(self, size: int, asked_s: float, *, is_disturbed: bool, is_retry: bool, has_thread_id: bool) -> bool:
         """Return whether a file of `size` bytes may be opened for reading, and otherwise record the refusal.
 
+        A retry is always admitted. Any other open is admitted if the kernel has at least that size.
+
         - `asked_s`: when the request arrived.
         - `is_disturbed`: the change feed has reported the file within `RACE_S`, so an invalidation may be under way.
-        - `is_retry`: the last open by the same thread was refused.
-        - `has_thread_id`: False for a caller outside the daemon's PID namespace. All of those have the ID 0.
+        - `is_retry`: the last open with the same thread ID was refused.
+        - `has_thread_id`: False for a caller outside the daemon's PID namespace. All of those have the ID 0, so
+          `is_retry` may describe another thread.
         """
-        refresh = self._refresh
-        if refresh is None or not self.is_refreshing(asked_s):
-            return self._admit_outside_refresh(size, asked_s, is_disturbed=is_disturbed, is_retry=is_retry)
-        if has_thread_id:
-            is_admitted = is_retry or self._is_certain_to_have(size)
-            self._is_confirmed = is_admitted
-        else:
-            is_admitted = self._admit_unidentified(refresh, size, asked_s)
-        if not is_admitted:
-            refresh.refused_s = asked_s
-        return is_admitted
+        refresh = self._refresh  # the one in progress, or None
+        if refresh is not None and not self.is_refreshing(asked_s):
+            refresh = None
 
-    def _admit_outside_refresh(self, size: int, asked_s: float, *, is_disturbed: bool, is_retry: bool) -> bool:
-        """Decide while no refresh is in progress. A refusal starts one."""
+        if refresh is not None and not has_thread_id:
+            # The retry can only be guessed. This leaves `_is_confirmed` as it is: if the guess is wrong, the kernel may
+            # not have processed the lookup's reply yet.
+            if refresh.may_be_retry(size, asked_s) or self._is_certain_to_have(size):
+                return True
+            self._record_refusal(refresh, size, asked_s)
+            return False
+
         if is_retry:
             is_admitted = True
-        elif is_disturbed:
+        elif is_disturbed or refresh is not None:  # the kernel may have discarded the last reply, or not yet seen it
             is_admitted = self._is_certain_to_have(size)
         else:
             # If an earlier invalidation made the kernel discard a reply, the attributes stayed invalid. The kernel has
             # then fetched them again to check the permissions for this open, and no invalidation overtook that reply.
             is_admitted = self._was_sent(size)
-        if not is_admitted:
-            self._refresh = _Refresh(wanted_size=size, refused_s=asked_s)
-        self._is_confirmed = is_admitted
+
+        if is_admitted:
+            self._is_confirmed = True
+        else:
+            self._record_refusal(refresh, size, asked_s)
         return is_admitted
 
-    def _admit_unidentified(self, refresh: _Refresh, size: int, asked_s: float) -> bool:
-        """Decide during a refresh for a caller without a thread ID, whose retry can only be guessed.
-
-        An admission confirms nothing: if the guess is wrong, the kernel may not have processed the lookup's reply yet.
-        """
-        if refresh.may_be_retry(size, asked_s) or self._is_certain_to_have(size):
-            return True
-        self._is_confirmed = False
-        return False
+    def _record_refusal(self, refresh: _Refresh | None, size: int, asked_s: float) -> None:
+        """Start a refresh, or extend the one in progress."""
+        if refresh is None:
+            self._refresh = _Refresh(wanted_size=size, refused_s=asked_s)
+            self._is_confirmed = False
+        else:
+            self._is_confirmed = False
+            refresh.refused_s = asked_s
 
     def _was_sent(self, size: int) -> bool:
         """Return whether the kernel has at least `size`, unless it has discarded a reply.
