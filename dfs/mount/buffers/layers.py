@@ -7,8 +7,8 @@ What a program reads consists of these layers, from the bottom:
 - `dirty`: ranges written since then.
 - `appended`: O_APPEND data.
 
-`queued_attributes` wait for the next commit. That is an mtime which a program has set after its
-writes, and which their commit would otherwise overwrite, or else `ONLY_CTIME`.
+`queued_attributes` wait for the next commit. That is an mtime which a program has set after its writes, and which their
+commit would otherwise overwrite, or else `ONLY_CTIME`.
 
 Four properties say what is uncommitted. Each includes the one before it:
 

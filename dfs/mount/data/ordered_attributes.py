@@ -118,9 +118,8 @@ def _may_overtake(content: Content, new: NewAttributes) -> bool:
     layers = content.layers
     assert layers.lock.locked()
     state = content.get_commit().state
-    if layers.is_in_flight or sets_access(
-        layers.queued_attributes
-    ):  # their commit may set attributes too, and undo `new`
+    # The commit of the earlier changes may set attributes too, and undo `new`.
+    if layers.is_in_flight or sets_access(layers.queued_attributes):
         return False
     if new.mtime_us is not None or not may_join_commit(new):  # it sets more than the mode, the owner or a minimal ACL
         return False
