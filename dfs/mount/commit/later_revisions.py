@@ -71,7 +71,8 @@ def settle(commit: Commit) -> None:
     try:
         commit.run()
     except QuotaExceeded:
-        # A program must be able to truncate what exceeds its quota, unless that would join superseded changes.
+        # Any new change may proceed, because a program must be able to truncate a file that exceeds its quota. It is
+        # refused only if a closed file's superseded changes are still waiting, because it would join them.
         if is_superseded and commit.state.phase is Phase.LATE:
             raise
     commit.update_base(ahead)  # if the commit was a repeat of an unanswered call, its result precedes `ahead`

@@ -1,12 +1,13 @@
 """Truncates or extends an open file.
 
 Each change of the size is first buffered, like a write. The first matching row decides when it is committed
-(`_must_commit`). If a commit that is due at once fails, the change is undone, provided that it has a savepoint.
+(`_must_commit`). If a commit that is due at once fails, dfs.mount.commit.machine.truncations decides whether the change
+is undone.
 
 | Case | Example | Committed |
 | --- | --- | --- |
 | No close will follow (`is_immediate`) | truncate(2) by path | At once |
-| It empties a file whose extents are known (`layout`) | `O_TRUNC` | *Delayed* until the new data is committed |
+| It empties the file, and `may_delay_truncation` agrees | `O_TRUNC` | *Delayed* until the new data is committed |
 | It removes stored bytes | 100 bytes are stored; truncate to 20 | At once |
 | It must also remove another client's bytes (`ahead`) | See below | At once |
 | Any other | An extension | Later, with the data |

@@ -114,7 +114,7 @@ class HandleNote(msgspec.Struct, array_like=True):
     number: int = -1
     names: tuple[str, ...] = ()
     writers: tuple[int, ...] | None = None  # as in `FileState`, at the time of the open
-    is_stale: bool = False  # a restore from a backup has lost the revision that it used
+    is_stale: bool = False  # a restore has lost the revision that it used, or a quota has cancelled its rewrite
 
 
 class LockOwnerNote(msgspec.Struct, array_like=True):

@@ -328,9 +328,8 @@ class LockDelegate:
             return True
         for key in tuple(self.delegations):
             with self.locked(key) as held:
-                if held is None or held.is_revoked:
-                    continue
-                if not self._is_id_rejected:  # another thread has completed the recovery
+                # Another thread may have completed the recovery meanwhile.
+                if held is None or held.is_revoked or not self._is_id_rejected:
                     continue
                 if not held.is_in_use and not held.note.unlocks:  # there is nothing to save
                     self._drop(held)

@@ -109,7 +109,7 @@ class Sender:
             self._start_threads(delegate)
 
     def close(self, deadline: Deadline) -> None:
-        """Send all changes, with retries until the deadline. Then try once to return the delegations."""
+        """Send all changes, with retries until the deadline. Then try to return the delegations."""
         with self.lock:
             self.start_return()
             self.changed.wait_for(lambda: not self.queue, deadline.remaining_s())
