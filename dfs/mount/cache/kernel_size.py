@@ -72,7 +72,7 @@ class KernelSize(SizeBounds):
     def admit(self, size: int, asked_s: float, *, is_disturbed: bool, is_retry: bool, has_thread_id: bool) -> bool:
         """Return whether a file of `size` bytes may be opened for reading, and otherwise record the refusal.
 
-        A retry is always admitted. Any other open is admitted if the kernel has at least that size.
+        A recognized retry is admitted. Any other open is admitted if the kernel has at least that size.
 
         - `asked_s`: when the request arrived.
         - `is_disturbed`: the change feed has reported the file within `RACE_S`, so an invalidation may be under way.
@@ -85,8 +85,8 @@ class KernelSize(SizeBounds):
             refresh = None
 
         if refresh is not None and not has_thread_id:
-            # The retry can only be guessed. This leaves `_is_confirmed` as it is: if the guess is wrong, the kernel may
-            # not have processed the lookup's reply yet.
+            # The retry can only be guessed. An admission leaves `_is_confirmed` as it is: if the guess is wrong, the
+            # kernel may not have processed the lookup's reply yet.
             if refresh.may_be_retry(size, asked_s) or self._is_certain_to_have(size):
                 return True
             self._record_refusal(refresh, size, asked_s)
