@@ -4,6 +4,6 @@ start_cluster
 before() {
     case $1 in
     'dfs status'*) wait_until dfs status ;;
-    grep*) wait_until grep -r --include=audit.jsonl Delete ~/.local/share/dfs ;;
+    *audit.jsonl*) wait_until grep -r --include=audit.jsonl Delete ~/.local/share/dfs ;;
     esac
 }
