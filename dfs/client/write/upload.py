@@ -439,7 +439,7 @@ class Upload(Caller):
                 old = None if is_looked_up else self._find(path)
                 if old is not None and old.kind is Kind.DIRECTORY:
                     raise errors.IsADirectory(f"{path!r} is a directory; give the name of a file in it").about(path)
-                if old is not None and not commit.overwrite:
+                if old is not None and not (commit.overwrite or commit.version):
                     raise errors.AlreadyExists(
                         f"{path!r} already exists; allow overwriting, or choose another name"
                     ).about(path)

@@ -229,6 +229,16 @@ def test_replaced_file_goes_to_the_trash_and_its_other_names_keep_it(client, in_
     assert [client.read_file(path)[1] for path in ("/d/big", "/other", "/d/new")] == [b"old", b"old", DATA]
 
 
+@pytest.mark.parametrize("size", [1, MIB // 2, 2 * MIB])
+def test_stream_of_any_size_replaces_only_the_given_version(client, monkeypatch, size):
+    monkeypatch.setattr("dfs.client.write.upload.CHECK_FIRST_SIZE", 1000)  # a buffered file is then checked too
+    version = client.put(b"old", "/d/f").version
+    StreamUpload(client, "/d/f", version).store(iter([DATA[:size]]), size)
+    with pytest.raises(Conflict):
+        StreamUpload(client, "/d/f", version).store(iter([bytes(size)]), size)
+    assert client.read_file("/d/f")[1] == DATA[:size]
+
+
 def replace_old_file(client):
     version = client.put(b"old", "/d/f").version
     wait_until(lambda: time.time() * 1000 > client.stat("/d/f").mtime_ms + 2, WAIT_S, "the old file has its own time")
