@@ -172,7 +172,7 @@ def environment(
     wanted += [("dfs.master.backup", "BackupCoordinator", "hold backups", str(directory / BACKUPS_HELD))]
     wanted += [("dfs.runtime.clock", "SystemClock", "jump", str(directory / CLOCKS_AHEAD))] if has_clock_jump else []
     wanted += [("dfs.net", "Channel", "delay", delays)] if delays[0] else []
-    wanted += [("dfs.master.state.queries.version_listing", "list_versions", "limit page", None)]
+    wanted += [("dfs.master.state.queries.version_listing", "version_page", "limit page", None)]
     wanted += SHORT_DAYS if has_short_days else []
     wanted += [*MOUNT_PROBES, ("dfs.master", "Recalls", "observe recalls", str(directory))]
     wanted += [("dfs.chunk", "measure_space", "allow full disks", str(directory))]
