@@ -5,7 +5,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from types import FrameType
-from typing import Final, NoReturn
+from typing import Final
 
 ENDING: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
@@ -16,8 +16,12 @@ def exit_on_signals() -> None:
         signal.signal(number, _end)
 
 
-def _end(number: int, _: FrameType | None) -> NoReturn:
-    sys.exit(128 + number)
+def _end(number: int, _: FrameType | None) -> None:
+    if number in signal.pthread_sigmask(signal.SIG_BLOCK, ()):
+        # Another thread has received it, and Python runs every handler in the main thread, whatever its mask.
+        signal.raise_signal(number)  # it stays pending until `signals_blocked` ends
+    else:
+        sys.exit(128 + number)
 
 
 @contextmanager

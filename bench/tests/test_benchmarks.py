@@ -171,6 +171,31 @@ def test_interrupted_run_cleans_up(tmp_path: Path, options: Sequence[str]) -> No
     assert left_behind(tmp_path, error) == []
 
 
+SIGNALLED_CLEANUP = """
+import signal, threading
+from bench.harness.signals import exit_on_signals, signals_blocked, unblock_signals
+
+def receive():
+    unblock_signals()
+    signal.pthread_kill(threading.get_ident(), signal.SIGTERM)
+
+exit_on_signals()
+with signals_blocked():
+    thread = threading.Thread(target=receive)
+    thread.start()
+    thread.join()
+    signal.pthread_sigmask(signal.SIG_BLOCK, ())  # runs the pending handlers
+    print("cleaned up")
+"""
+
+
+def test_signal_to_another_thread_waits_for_the_cleanup() -> None:
+    run = subprocess.run(
+        [sys.executable, "-c", SIGNALLED_CLEANUP], cwd=ROOT, capture_output=True, text=True, check=False, timeout=60
+    )
+    assert (run.stdout, run.returncode) == ("cleaned up\n", 128 + signal.SIGTERM)
+
+
 @pytest.mark.skipif(not REMOTE, reason="network namespaces need root and iproute2")
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_remote_client_does_not_use_short_circuit_reads(tmp_path: Path) -> None:
