@@ -17,7 +17,7 @@ import pytest
 
 from dfs.client import ClusterAccess, DfsClient
 from dfs.csi.node_key import key_text
-from dfs.mount import feed
+from dfs.mount import feed, grants
 from dfs.mount.fuse import protocol as k
 from dfs.mount.remote import lease
 from dfs.net.blocking.unix_stream import port_name
@@ -39,6 +39,7 @@ _mounts: list[Machine] = []  # of this process
 def start(key_file: Path, count: int) -> None:
     raise_descriptor_limit(4096)
     feed.TIMEOUT_S, lease.RENEW_S = FEED_TIMEOUT_S, NEVER_S
+    grants.POLL_S = NEVER_S  # a mount without a thread for the change feed would fetch its key every second
     access = ClusterAccess.from_key_file(key_file)
     cluster: Any = SimpleNamespace(access=lambda: access)
     with DfsClient(access) as client:
