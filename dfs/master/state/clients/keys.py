@@ -84,14 +84,14 @@ class KeyTable:
         elif len(self._keys) >= KEYS_MAX:
             old = self._keys.pop(next(known.key_id for known in self if known.state is KeyState.REVOKED))
         if old is not None:
-            for grant in old.grants:
-                del self.by_root[grant.path][old.key_id]
-                if not self.by_root[grant.path]:
-                    del self.by_root[grant.path]
-        for grant in key.grants:
-            if grant.path not in self.by_root:
-                self.by_root[grant.path] = {}
-            self.by_root[grant.path][key.key_id] = None
+            for path in _granted_paths(old):
+                del self.by_root[path][old.key_id]
+                if not self.by_root[path]:
+                    del self.by_root[path]
+        for path in _granted_paths(key):
+            if path not in self.by_root:
+                self.by_root[path] = {}
+            self.by_root[path][key.key_id] = None
         self._keys[key.key_id] = key
         if key.state is not KeyState.REVOKED:
             self._names[key.name] = key.key_id
@@ -137,6 +137,11 @@ class KeyTable:
         assert len(self._keys) <= KEYS_MAX, f"{len(self._keys)} access keys exceed the limit"
         names = sorted((key.name, key.key_id) for key in self if key.state is not KeyState.REVOKED)
         assert names == sorted(self._names.items()), "the index of access key names is wrong"
+
+
+def _granted_paths(key: KeyRecord) -> list[str]:
+    """Return the paths of `key.grants` without building that index, whose cost grows with their depth."""
+    return sorted({grant.path for grant in key.granted} or {key.root})
 
 
 def _lowest_generation(key: KeyRecord) -> int:
