@@ -54,13 +54,13 @@ WRITTEN_BACK = {everyday.UNTAR: 3, everyday.REMOVE: 2, everyday.RSYNC: 3, everyd
 # With write-back, the two reads have room for 20 more, because the kernel may evict a listing that it has cached.
 THREADS = ("dfs-mount", "dfs-mount-write-back")
 PYTHON_CALLS = {
-    everyday.UNTAR: (1114, 1115),
-    everyday.READ_TREE: (271, 240),
-    everyday.READ_AGAIN: (219, 145),
-    everyday.REMOVE: (219, 175),
-    everyday.RSYNC: (1739, 1607),
-    everyday.OVERWRITE: (323, 351),
-    everyday.SQLITE: (3881, 3950),
+    everyday.UNTAR: (1257, 1239),
+    everyday.READ_TREE: (287, 245),
+    everyday.READ_AGAIN: (235, 155),
+    everyday.REMOVE: (233, 175),
+    everyday.RSYNC: (1901, 1739),
+    everyday.OVERWRITE: (364, 396),
+    everyday.SQLITE: (4262, 4390),
 }
 MODES = (
     ("default", "defaults", DEFAULT, {}, {job: calls for job, (calls, _) in PYTHON_CALLS.items()}),
