@@ -126,6 +126,7 @@ def test_put_get_failover_and_doctor_through_real_ssh(tmp_path):
         cluster = ClusterUnderTest(tmp_path, settings={"encrypt": "yes"}, hosts=hosts, launchers=launchers)
         with stack.enter_context(cluster).client() as admin:
             admin.keys.key_file(admin.keys.create("pc", "/", "read,list,write")).write(tmp_path / "pc.key")
+            admin.put(DATA, "/first")  # without any file, a new leader waits for every chunk server
         pc, gateway = spaces.network_launcher("pc"), spaces.address("gateway")
         subprocess.run([*pc, "ip", "route", "add", "unreachable", spaces.address("servers")], check=True)
         stack.enter_context(ssh.ssh_server(tmp_path, spaces.network_launcher("gateway"), gateway))
