@@ -16,6 +16,7 @@ from dfs.health.codes import Code
 from dfs.health.fsck import classify_chunk
 from dfs.health.observation import Observation
 from dfs.master.admin.export import export_lines, read_export
+from dfs.master.housekeeping import TrashTask
 from dfs.mirror import PullEvents, Retention, promote, pull
 from dfs.mirror.omissions import LOST_DATA
 from dfs.mirror.site import Site
@@ -23,6 +24,7 @@ from dfs.mirror.verification import Verification
 from dfs.net import messages as m
 from dfs.net.parts import SIZE_TOTAL_MAX
 from dfs.rules.protection import UNKNOWN_LAYOUT
+from dfs.runtime.clock import SYSTEM_CLOCK
 from tests.support.in_process.mirror import Killed, picture, refused_files
 
 pytestmark = [pytest.mark.full, pytest.mark.guarantee("One bad entry stops nothing else")]
@@ -156,6 +158,9 @@ def test_paths_at_the_limit_stop_neither_snapshots_nor_pulls(sites, name):
     source.delete(f"{root}/{name}", recursive=True)
     source.rename(root, moved := root.replace("m", "n"))
     source.snapshots.restore(moved, snapshot)
+    cluster = sites.clusters[0]
+    master = cluster.masters[0]  # it runs no tasks, and a deep restore takes several steps
+    cluster.run(TrashTask(master.state, master.leadership, SYSTEM_CLOCK).run_once())
     assert source.read_file(moved + path.removeprefix(root))[1] == b"deep"
 
 
