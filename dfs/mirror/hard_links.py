@@ -120,7 +120,7 @@ def _matches_except_for_stamps(name: FileName) -> bool:
 
 
 def _write_may_split_file(source_file: FileStatus, names: Sequence[FileName], matching: Sequence[FileName]) -> bool:
-    """Return whether writing a file anew may leave names that the plan does not see linked to the target's old file."""
+    """Return whether a rewrite of the file may leave hard links outside the plan with its old content."""
     if len(names) >= source_file.link_count:
         return False
     # A matching name that the base already had may show only because an interrupted pull has set its stamps.
