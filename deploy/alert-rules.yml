@@ -198,7 +198,7 @@ groups:
 
       # --- chunk servers and space
       - alert: DfsChunkServerImpaired
-        expr: max by (job, dfs_cluster, server) (dfs_chunk_server_findings{code=~"server_(slow|late|dead|avoided|twin|unreachable|drops_large_packets)|disk_(hanging|full)|clock_wrong"}) > 0
+        expr: max by (job, dfs_cluster, server) (dfs_chunk_server_findings{code=~"server_(slow|late|starting|dead|avoided|twin|unreachable|drops_large_packets)|disk_(hanging|full)|clock_wrong"}) > 0
         for: 20s
         labels: {severity: ticket}
         annotations:

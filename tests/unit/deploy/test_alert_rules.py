@@ -196,3 +196,14 @@ def test_job_dfs_is_watched_although_it_was_never_scraped(tmp_path):
     job = {"job": "dfs"}
     check(tmp_path, [(job, {"m1 up": 0})], [("DfsNoLeader", job), ("DfsTargetDown", job)])
     check(tmp_path, [({"job": "node"}, {"n1 up": 1})], [("DfsNoLeader", {})])
+
+
+def test_server_in_a_crash_loop_keeps_its_alert_through_each_state(tmp_path):
+    job, codes = {"job": "dfs"}, ("server_late", "server_starting", "server_slow")
+    findings = {
+        f'm1 dfs_chunk_server_findings{{server="c1",code="{code}"}}': " ".join(
+            "1" if codes[step % len(codes)] == code else "stale" for step in range(STEPS + 1)
+        )
+        for code in codes
+    }
+    check(tmp_path, [(job, healthy(1) | findings)], [("DfsChunkServerImpaired", job)])
