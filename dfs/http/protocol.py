@@ -1,8 +1,8 @@
 """The framing of HTTP/1.1 requests and the closing of connections, where uvicorn's protocol is not strict enough.
 
 httptools ends a request that offers an upgrade at its headers, and uvicorn then reports an empty body. uvicorn also
-adds trailers to the headers, writes a 400 response into the middle of an earlier response, queues any number of
-pipelined requests, and closes a socket that has unread input, which resets the connection and destroys the response.
+abandons earlier responses at invalid input, queues any number of pipelined requests, and closes a socket that has
+unread input, which resets the connection and destroys the response.
 """
 
 import asyncio
@@ -143,10 +143,6 @@ class StrictProtocol(HttpToolsProtocol):
             raise _StopParsing
         if self._receiving is None:
             super().on_message_begin()
-
-    def on_header(self, name: bytes, value: bytes) -> None:
-        if self._receiving is None:
-            super().on_header(name, value)
 
     def on_headers_complete(self) -> None:
         if self._receiving is not None:
