@@ -322,7 +322,9 @@ class ChangeFeed:
     # --- invalidations --------------------------------------------------------------------------------------
 
     def _send(self, notification: Notification) -> None:
-        """Send a notification, unless it invalidates attributes that the kernel does not cache."""
+        """Send a notification, unless it invalidates attributes or a listing that the kernel does not cache."""
+        if self._nodes.root.is_uncached and notification == k.invalidate_inode(k.ROOT, with_pages=True):
+            return
         if not self._nodes.is_uncached(k.invalidated_node(notification)):
             self._notify(notification)
 

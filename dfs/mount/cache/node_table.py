@@ -53,6 +53,7 @@ class NodeTable:
         """Restore the nodes in `handover`, if there are any. A *successor* has taken over from an earlier daemon."""
         self.root = Node(ROOT, parent=None, name=root.path, kind=root.kind, inode=root.inode)
         self.root.known_ctime_us = root.ctime_us
+        self.root.is_uncached = not is_successor  # until `record_root_used`
         self.unlinked: set[Node] = set()  # removed by this mount and still referenced, as by an O_PATH descriptor
         self.on_growth: Callable[[], None] = lambda: None  # called under the lock, when `entry_count` grows
         self.freshness = Freshness()
@@ -226,6 +227,14 @@ class NodeTable:
             node.children.clear()
 
     # --- the index by inode ---------------------------------------------------------------------------------
+
+    def record_root_used(self) -> None:
+        """Let the kernel cache the root. A lookup or a listing shows that it has accepted the root's attributes.
+
+        The kernel's root starts with mode 0. If an invalidation overtook the first reply with its attributes, the
+        kernel would discard that reply, and check the permissions of the waiting request against mode 0.
+        """
+        self.root.is_uncached = False
 
     def rebind_root(self, status: FileStatus) -> None:
         """Continue with the directory that is at the mounted path, after the root's inode has ceased to exist."""

@@ -72,6 +72,7 @@ class Names:
 
     def _lookup(self, header: k.Header, body: k.Body) -> tuple[bytes, ...]:
         (name,) = body
+        self._nodes.record_root_used()
         if name in file_handles.DOT_NAMES:
             return (self._lookup_file_handle(header.node, name),)
         parent = self._nodes[header.node]

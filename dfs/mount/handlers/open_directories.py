@@ -114,6 +114,7 @@ class OpenDirectories:
         return [directory.node for directory in tuple(self._directories.values())]
 
     def _open(self, header: k.Header, _body: k.Body) -> tuple[bytes, ...]:
+        self._nodes.record_root_used()
         node = self._nodes[header.node]
         now_s = time.monotonic()
         if not self._names.is_nocto:

@@ -11,6 +11,7 @@ import pytest
 
 from dfs.mount.fuse import protocol as k
 from dfs.net.parts import LOCK_END
+from dfs.runtime.clock import Deadline
 from dfs.testing.cluster import wait_until
 from tests.support.mount.daemon import Server
 from tests.support.mount.machine import MANUAL_FEED, Machine
@@ -222,3 +223,20 @@ def test_a_lock_makes_the_names_of_its_last_holder_visible(cluster, there, monke
     finally:
         go_on.set()
         here.end()
+
+
+@pytest.mark.parametrize("first_use", [k.Lookup("absent"), k.OpenDirectory(os.O_RDONLY)], ids=["lookup", "listing"])
+def test_no_invalidation_overtakes_the_first_attributes_of_the_root(here, first_use):
+    """The kernel would discard them, and refuse every user but root because of its initial mode of 0."""
+    feed, root = here.filesystem._feed, here.filesystem._nodes.root
+    invalidations = {b"".join(k.invalidate_inode(k.ROOT, with_pages=pages)) for pages in (False, True)}
+
+    def observe():
+        valid_s = int.from_bytes(here.ask(k.GetAttributes(0, 0))[:8], "little")
+        feed.invalidate([(root.inode, "new", 0), (0, "", root.inode)])
+        feed._invalidator.wait(Deadline.after(30))
+        return bool(valid_s), invalidations.intersection(here.notifications)
+
+    assert observe() == (False, set())
+    here.ask(first_use)
+    assert observe() == (True, invalidations)
