@@ -12,6 +12,7 @@ import sys
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
+lazy import fcntl
 
 from dfs.admin.local.health import masters_with_leader, refuse_old_masters, wait_until_healthy, wait_until_joined
 from dfs.admin.local.log_reasons import exit_reason_in, group_by_message, join_failure_in
@@ -364,7 +365,11 @@ def locked(run_dir: Path) -> Iterator[None]:
             raise Overloaded(
                 f"another dfs up or down is running in {run_dir}, or `dfs serve` is; try again once it has exited"
             ) from None
-        yield
+        try:
+            yield
+        finally:
+            # Closing is not enough: a child that another thread has forked shares the lock until its `exec`.
+            fcntl.flock(file, fcntl.LOCK_UN)
 
 
 def local_log_reasons(config: ClusterConfig | None) -> dict[str, str]:

@@ -230,6 +230,15 @@ def test_concurrent_up_or_down_is_rejected(config: ClusterConfig) -> None:
     assert LocalCluster(config).down() == []
 
 
+def test_a_forked_child_does_not_keep_the_lock_of_up_and_down(tmp_path: Path) -> None:
+    """A child that another thread starts has all descriptors until its `exec`. This one keeps the lock's for longer."""
+    with locked(tmp_path):
+        (fd,) = [int(link.name) for link in Path("/proc/self/fd").iterdir() if link.resolve() == tmp_path / "lock"]
+        child = subprocess.Popen(["cat"], stdin=subprocess.PIPE, pass_fds=[fd])
+    with child, locked(tmp_path):
+        assert child.poll() is None
+
+
 def test_unknown_node_error_lists_the_known_nodes(config: ClusterConfig) -> None:
     with pytest.raises(InvalidArgument, match="m1, c1"):
         LocalCluster(config).start("m9")

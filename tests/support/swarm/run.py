@@ -117,6 +117,7 @@ def run_seed(configuration: c.Configuration, directory: Path) -> tuple[list[Oper
                 with sharing as of_group, puller.pulling(), erasure.running():
                     run_log, violations = _inject_faults(cluster, configuration, mounts, directory)
                 violations += of_group
+                assert not (run_log.left and configuration.events), f"the events need a whole cluster: {run_log.left}"
                 # With versions, deletes free no space. An actor could wait forever for a lock, and an event for it.
                 lifts_early = configuration.versioning and configuration.has_tight_quota and configuration.events
                 violations += _lift_quota(admin, configuration) if lifts_early else []
