@@ -111,6 +111,14 @@ class NodeTable:
 
     # --- references -----------------------------------------------------------------------------------------
 
+    def record_root_used(self) -> None:
+        """Let the kernel cache the root. A lookup or a listing shows that it has accepted the root's attributes.
+
+        The kernel's root starts with mode 0. If an invalidation overtook the first reply with its attributes, the
+        kernel would discard that reply, and check the permissions of the waiting request against mode 0.
+        """
+        self.root.is_uncached = False
+
     def refer(
         self, parent: Node, name: str, status: FileStatus, *, asked_s: float = math.inf, is_new: bool = False
     ) -> Node:
@@ -227,14 +235,6 @@ class NodeTable:
             node.children.clear()
 
     # --- the index by inode ---------------------------------------------------------------------------------
-
-    def record_root_used(self) -> None:
-        """Let the kernel cache the root. A lookup or a listing shows that it has accepted the root's attributes.
-
-        The kernel's root starts with mode 0. If an invalidation overtook the first reply with its attributes, the
-        kernel would discard that reply, and check the permissions of the waiting request against mode 0.
-        """
-        self.root.is_uncached = False
 
     def rebind_root(self, status: FileStatus) -> None:
         """Continue with the directory that is at the mounted path, after the root's inode has ceased to exist."""
